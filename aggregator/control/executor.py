@@ -7,17 +7,15 @@ release. Next, `publishing` signs the release when its version is saved as Ready
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Protocol
 
 from aggregator.control.job_runner import JobRunner
 from aggregator.control.planning.actions import (
     Action,
     CreateVersion,
     EraseBlob,
-    EraseFeatureStatistics,
     EraseVersion,
     Fail,
     RecordEvaluations,
@@ -28,17 +26,15 @@ from aggregator.control.planning.actions import (
     StopJob,
     WakeAt,
 )
-from aggregator.control.planning.anonymity_cohorts import revealed_hospitals
 from aggregator.control.planning.versions import parse_evaluation
 from aggregator.control.publishing import finalise_release
 from aggregator.control.registry import Registry
-from aggregator.control.status.update_progress import UPDATE_ENDED, UPDATE_STARTED, UPDATE_STEP, start_and_end_events
 from aggregator.resources.common import Resource
 from aggregator.resources.policy import MergePolicy
+from aggregator.resources.update import Outcome, UpdateStatus
 from aggregator.resources.vector import DataVector
 from aggregator.resources.version import ModelVersion, Phase
 from aggregator.store.files import Store
-from aggregator.store.updates import Update, UpdateRecords
 from datavector.errors import ApiConflict
 from datavector.pki.certificate import load_chain_and_key
 from datavector.release.write import update_evaluation
@@ -52,7 +48,7 @@ EventSink = Callable[[Resource, str, str], None]
 # as a warning.
 ROUTINE_REASONS = frozenset(
     {"Created", "Pending", "Ready", "Superseded", "Replaced", "Withdrawn", "Erased", "Restoring"}
-    | {UPDATE_STARTED, UPDATE_STEP, UPDATE_ENDED}
+    | {"UpdateStarted", "UpdateStep", "UpdateEnded"}
 )
 
 
@@ -63,21 +59,8 @@ def log_event(resource: Resource, reason: str, message: str) -> None:
     logger.log(level, "%s: %s%s", resource.name, reason, details)
 
 
-class Files(Protocol):
-    """What actions do to files: those of a store, or a simulation's in memory."""
-
-    def save_update(self, policy: str, update: Update) -> None: ...
-    def write_version(self, version: ModelVersion) -> None: ...
-    def finalise_release(self, version: ModelVersion, policy: MergePolicy | None, /) -> ModelVersion: ...
-    def record_releases(self, versions: Iterable[ModelVersion]) -> None: ...
-    def record_evaluations(self, version: ModelVersion) -> ModelVersion: ...
-    def erase_version(self, name: str, version: ModelVersion | None, /) -> None: ...
-    def erase_statistics(self, backbone: str) -> None: ...
-    def erase_vector(self, vector: DataVector) -> None: ...
-
-
 def execute_action(
-    action: Action, files: Files, registry: Registry, jobs: JobRunner, on_event: EventSink, now: datetime
+    action: Action, files: StoreFiles, registry: Registry, jobs: JobRunner, on_event: EventSink, now: datetime
 ) -> None:
     """Execute one action, and pass the events that it causes to `on_event`.
 
@@ -100,9 +83,9 @@ def execute_action(
             is_noteworthy = ready.status == "False" or isinstance(resource, ModelVersion)
             if ready.reason and is_noteworthy and not is_silent:
                 on_event(resource, ready.reason, ready.message)
-        case SaveUpdate(policy, previous, changes):
-            files.save_update(policy.name, changes[-1])
-            for event in start_and_end_events(previous, changes):
+        case SaveUpdate(policy, previous):
+            registry.save(policy)
+            for event in _update_events(previous, policy.status.update):
                 on_event(policy, *event)
         case RecordReleases(versions):
             files.record_releases(versions)
@@ -117,8 +100,6 @@ def execute_action(
             jobs.stop(name)
         case EraseVersion(name):
             files.erase_version(name, registry.by_name(ModelVersion).get(name))
-        case EraseFeatureStatistics(backbone):
-            files.erase_statistics(backbone)
         case EraseBlob(vector):
             files.erase_vector(vector)
             registry.save(vector)
@@ -129,7 +110,21 @@ def execute_action(
             pass  # the reconciler does the waiting
 
 
-def _finalise_release(version: ModelVersion, files: Files, registry: Registry) -> ModelVersion:
+def _update_events(previous: UpdateStatus | None, update: UpdateStatus | None) -> Iterator[tuple[str, str]]:
+    """Yield (reason, message) if an update has begun, reached another step, or ended."""
+    if update is None:
+        return
+    if previous is None or previous.number != update.number:
+        if previous and previous.is_running:
+            yield "UpdateEnded", f"update {previous.number} is replaced by the next"
+        yield "UpdateStarted", update.beginning
+    elif (previous.step_started_at, previous.progress) == (update.step_started_at, update.progress):
+        return
+    end_reason = "UpdateFailed" if update.outcome is Outcome.FAILED else "UpdateEnded"
+    yield "UpdateStep" if update.is_running else end_reason, f"update {update.number} {update.progress}"
+
+
+def _finalise_release(version: ModelVersion, files: StoreFiles, registry: Registry) -> ModelVersion:
     return files.finalise_release(version, registry.by_name(MergePolicy).get(version.spec.policy_ref))
 
 
@@ -143,12 +138,9 @@ def _require_version(registry: Registry, name: str) -> ModelVersion:
 
 @dataclass(frozen=True)
 class StoreFiles:
-    """The `Files` of a store."""
+    """What actions do to the files of a store."""
 
     store: Store
-
-    def save_update(self, policy: str, update: Update) -> None:
-        UpdateRecords(self.store, policy).save_update(update)
 
     def write_version(self, version: ModelVersion) -> None:
         self.store.write_version(version.name, version.dump())
@@ -158,28 +150,11 @@ class StoreFiles:
         return finalise_release(version, self.store, policy.spec.about.stated() if policy else None)
 
     def record_releases(self, versions: Iterable[ModelVersion]) -> None:
-        """Add versions to the store's release history, which is keyed by `spec.backbone_id`.
-
-        Warn once about each hospital whose vector can now be computed by comparing releases.
-        """
-        history = self.store.released_vectors()
-        new_entries = {
-            version.spec.backbone_id: version.added_vectors
-            for version in versions
-            if version.spec.backbone_id not in history
-        }
-        if not new_entries:
-            return
-        for backbone, added in new_entries.items():
-            self.store.record_release(backbone, added)
-        previously_revealed = revealed_hospitals([*history.values()])
-        newly_revealed = revealed_hospitals([*history.values(), *new_entries.values()]) - previously_revealed
-        if newly_revealed:
-            logger.warning(
-                "anyone who has all releases so far can compute the vectors of these hospitals: %s. This cannot be "
-                "undone; docs/privacy.md explains what a vector reveals",
-                ", ".join(sorted(newly_revealed)),
-            )
+        """Add versions to the store's record of all merges."""
+        recorded = self.store.released_vectors()
+        for version in versions:
+            if version.spec.backbone_id not in recorded:
+                self.store.record_release(version.spec.backbone_id, version.added_vectors)
 
     def record_evaluations(self, version: ModelVersion) -> ModelVersion:
         """Write all evaluation results so far into a version's release, and return the version with their scores."""
@@ -188,9 +163,7 @@ class StoreFiles:
             load_chain_and_key(self.store.signing.certificate, self.store.signing.key)
         evaluations = self.store.load_evaluations(version.name)
         original = (self.store.report(version.name) or {}).get("evaluation")
-        # Feature statistics come from hospitals and from DP-only participants (`guests`).
-        head_contributors = (upload.hospital for upload in (*version.spec.feature_statistics, *version.spec.guests))
-        contributors = frozenset((*version.hospitals, *head_contributors))
+        contributors = frozenset(source.hospital for source in version.sources)
         evaluation = update_evaluation(self.store.release(version.name), evaluations, contributors, original)
         return version.with_status(evaluation=parse_evaluation(evaluation))
 
@@ -198,10 +171,6 @@ class StoreFiles:
         self.store.erase_version(name)
         phase = f" ({version.status.phase.value}: {version.status.message})" if version else ""
         logger.info("%s: its weights and release are erased%s", name, phase)
-
-    def erase_statistics(self, backbone: str) -> None:
-        self.store.erase_feature_statistics(backbone)
-        logger.info("visits/%s: the feature statistics are erased, as no version uses that backbone any more", backbone)
 
     def erase_vector(self, vector: DataVector) -> None:
         self.store.erase_blob(vector.spec.hospital, vector.spec.artifact.digest)

@@ -24,11 +24,10 @@ def collect_garbage(
     """Mark orphaned files, and erase those that have been marked for longer than `grace`.
 
     Returns:
-        The marks of what was erased: "blob.<hospital>.<sha256>" for a vector's file, "version.<name>" for a version's
-        files, and "visits.<digest>" for the feature statistics that hospitals computed with a merged backbone.
+        The marks of what was erased: "blob.<hospital>.<sha256>" for a vector's file, and "version.<name>" for a
+        version's files.
     """
     version_names = {version.name for version in versions}
-    backbones = {version.spec.backbone_id for version in versions}
     # Two kinds of vectors do not protect their files: an erased vector, whose file may have reappeared, and a vector
     # that was retrained from a deleted version, because it is unknown which other hospitals' data it depends on.
     vector_files = {
@@ -43,8 +42,6 @@ def collect_garbage(
         erasers[f"blob.{hospital}.{sha256}"] = partial(store.erase_blob, hospital, sha256)
     for name in store.versions() - version_names:
         erasers[f"version.{name}"] = partial(store.erase_version, name)
-    for backbone in store.backbones_with_statistics() - backbones:
-        erasers[f"visits.{backbone}"] = partial(store.erase_feature_statistics, backbone)
 
     overdue = store.mark_orphans(erasers, now - grace)
     for mark in overdue:

@@ -41,7 +41,7 @@ def finalise_release(version: ModelVersion, store: Store, about: Mapping[str, st
     if version.status.phase is not Phase.READY:
         return version
     folder = store.release(version.name)
-    files = update_reports(folder, about)  # regenerate the reports, so that no tampered text gets signed
+    files = update_reports(folder, about, is_interim=version.status.is_interim)  # so that no tampered text gets signed
     if version.status.release_digest not in ("", files.immutable_digest):
         raise ReleaseError(
             f"{folder} was altered since it became Ready, and is not signed again",

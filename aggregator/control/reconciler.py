@@ -2,8 +2,6 @@
 
 Run by `cluster.controller` or `embedded.main`. Next, `planning.planner.plan_round` decides what is to be done.
 
-A *round* is one run of this loop, not a round of federated training.
-
 Tests: tests/aggregator/embedded/test_reconciler.py, tests/aggregator/embedded/test_restore.py.
 """
 
@@ -44,7 +42,6 @@ from aggregator.control.status.policy_status import (
     with_policy_error,
     with_policy_status,
 )
-from aggregator.control.status.update_progress import step_events
 from aggregator.resources.common import UNIX_EPOCH, ConditionChanges, utc_now
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector
@@ -84,7 +81,7 @@ class Reconciler:
     Attributes:
         on_settled: Called at the end of each round with the last snapshot and each policy's `status.waitingFor`.
         on_event: Receives the events of resources.
-        poll_interval: How often to check the store for new evaluation results, if another process writes them.
+        poll_interval: How often to check the store for what agents report, if another process writes it.
         orphan_grace_period: How long orphaned files are kept.
         deletion_quiet_period: How long no further resource must have been deleted before lost resources are restored.
         deny_list_condition: Returns the policies' condition about the deny list, or no condition if there is no list.
@@ -195,7 +192,7 @@ class Reconciler:
             for name in inbox_names & {vector.name for vector in snapshot.vectors}:
                 self._inbox.remove(name)
         if has_changed:  # the overview comes last, because nothing depends on it
-            build_overview(view, snapshot.policy_states, utc_now()).write(self.store.root)
+            build_overview(view, snapshot.bases, utc_now()).write(self.store.root)
             policy_names = [policy.name for policy in view.policies]
             record_default_model(self.store.root, policy_names, served_by_policy(view.versions).keys())
             self._view = view
@@ -356,8 +353,6 @@ class Reconciler:
             save = SaveStatus(new, is_silent=same_readiness(old, new))
             try:
                 execute_action(save, StoreFiles(self.store), self.registry, self.jobs, self.on_event, utc_now())
-                for event in step_events(old.status.update, new.status.update):
-                    self.on_event(new, *event)
             except ApiConflict:
                 self.wake()
             except DataVectorError as error:
@@ -367,7 +362,7 @@ class Reconciler:
         for scope_error in errors.values():
             self._log_error(scope_error)
         self._warn_of_exposure(snapshot)
-        self.metrics.set_policy_gauges(snapshot.policy_states.values(), policies, now)
+        self.metrics.set_policy_gauges(policies, snapshot.vectors, snapshot.versions, now)
         self.on_settled(snapshot, {policy.name: policy.status.waiting_for for policy in policies})
         if STORE_SCOPE in errors:
             return now + RETRY_DELAY
@@ -435,8 +430,8 @@ class Reconciler:
             times.append(job_check_at)
         if _needs_polling(snapshot):
             times.append(now + (self.poll_interval or RETRY_DELAY))
-        if self.poll_interval and any(version.status.phase is Phase.READY for version in snapshot.versions):
-            times.append(now + self.poll_interval)  # a hospital may upload evaluation results
+        if self.poll_interval and snapshot.vectors:
+            times.append(now + self.poll_interval)  # an agent may answer a step, or upload evaluation results
         return min(times)
 
     def _log_error(self, error: Exception) -> None:

@@ -11,8 +11,9 @@ from collections import defaultdict
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 from datetime import timedelta
+from typing import Any
 
-from aggregator.control.job_runner import JobFailure, JobRunner
+from aggregator.control.job_runner import JobRunner
 from aggregator.control.planning.policy_state import PolicyState
 from aggregator.control.planning.revocation import mark_withdrawn, revoke_affected
 from aggregator.control.planning.snapshot import Snapshot
@@ -26,10 +27,9 @@ from aggregator.resources.version import ModelVersion, Phase
 from aggregator.store.files import Store
 from aggregator.store.inbox import Inbox, effective_withdrawals
 from aggregator.store.marks import read_marks
-from aggregator.store.private_statistics import GuestStore
 from aggregator.store.restore_hold import RestoreHold
 from aggregator.store.result_withdrawals import ResultWithdrawals
-from aggregator.store.updates import UpdateRecords
+from aggregator.store.updates import read_agents
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.release.lineage import has_thresholds, left_out_results, lowest_thresholds
 
@@ -85,23 +85,27 @@ def take_snapshot(
         unrecorded_withdrawals=unrecorded_withdrawals,
         bases={base.digest: base for base in store.bases()},
         file_sizes={vector.name: store.blob_size(vector) for vector in without_known_file},
-        released={**history, **{version.spec.backbone_id: version.added_vectors for version in unrecorded_releases}},
-        replay_grace_until=store.recovered_at() + REPLAY_GRACE,
         unrecorded_releases=unrecorded_releases,
         hold=hold,
         on_disk=store.versions(),
         blobs=blobs,
-        backbones_with_statistics=store.backbones_with_statistics(),
-        withdrawn=frozenset(withdrawn),
         withdrawn_results=_find_withdrawn_results(store, versions),
         running=running,
         stopping=frozenset(jobs.stopping()),
     )
-    uploaders = {vector.spec.hospital for vector in registered_vectors}
-    uploaders |= {withdrawal.hospital for withdrawal in withdrawals.values()}
-    uploaders |= GuestStore(store.root).names()
-    silent_hospitals = tuple(sorted(store.active_hospitals() - uploaders))
-    snapshot = _with_policy_states(snapshot, store, jobs, previous.policy_states, silent_hospitals)
+    consenting = {vector.spec.hospital for vector in vectors if vector.has_consent}
+    shared = {
+        "released": {**history, **{version.spec.backbone_id: version.added_vectors for version in unrecorded_releases}},
+        "presumed_merged": store.presumed_merged(),
+        "withdrawn_hospitals": frozenset(withdrawal.hospital for withdrawal in withdrawals.values()) - consenting,
+        "marks": read_marks(store),
+        "replay_grace_until": store.recovered_at() + REPLAY_GRACE,
+        "hold": hold,
+        "running": running,
+        "failures": jobs.failures(),
+        "troubles": jobs.troubles(),
+    }
+    snapshot = _with_policy_states(snapshot, store, shared, previous.policy_states)
     return replace(snapshot, releases=store.releases())  # read last: a job writes the release before its report
 
 
@@ -139,20 +143,18 @@ def group_by_base(vectors: Collection[DataVector], previous: Mapping[str, Vector
 
 
 def _with_policy_states(
-    snapshot: Snapshot,
-    store: Store,
-    jobs: JobRunner,
-    previous: Mapping[str, PolicyState],
-    silent_hospitals: tuple[str, ...],
+    snapshot: Snapshot, store: Store, shared: Mapping[str, Any], previous: Mapping[str, PolicyState]
 ) -> Snapshot:
-    """Add the state of each policy to a snapshot. An error in one policy does not affect the others."""
-    failures = jobs.failures()
-    troubles = jobs.troubles()
+    """Add the state of each policy to a snapshot. An error in one policy does not affect the others.
+
+    Args:
+        shared: The fields of `PolicyState` that are the same for all policies.
+    """
     states: dict[str, PolicyState] = {}
     unreadable: dict[str, Exception] = {}
     for policy in snapshot.policies:
         try:
-            state = _read_policy_state(policy, snapshot, store, failures, troubles, silent_hospitals)
+            state = replace(_read_policy_state(policy, snapshot, store), **shared)
         except Exception as error:
             unreadable[policy.name] = error
         else:
@@ -161,43 +163,26 @@ def _with_policy_states(
     return replace(snapshot, policy_states=states, unreadable=unreadable)
 
 
-def _read_policy_state(
-    policy: MergePolicy,
-    snapshot: Snapshot,
-    store: Store,
-    failures: Mapping[str, JobFailure],
-    troubles: Mapping[str, tuple[str, str]],
-    silent_hospitals: tuple[str, ...],
-) -> PolicyState:
+def _read_policy_state(policy: MergePolicy, snapshot: Snapshot, store: Store) -> PolicyState:
     """Combine a policy's part of the snapshot with the files that jobs and hospitals wrote for its versions."""
     base = snapshot.base(policy)
     vectors = snapshot.by_base.get(base.digest, ()) if base else ()
-    state = PolicyState.from_resources(policy, base, vectors, snapshot.versions, snapshot.released)
+    state = PolicyState.from_resources(policy, base, vectors, snapshot.versions)
     ready_names = [version.name for version in state.ready]
-    pending_names = [version.name for version in state.pending]
-    backbones = {version.spec.backbone_id for version in (*state.ready, *state.pending)}
-    reports = {name: report for name in pending_names if (report := store.report(name)) is not None}
-    without_weights = frozenset(name for name in ready_names if not store.weights(name).is_file())
+    reports = {version.name: report for version in state.pending if (report := store.report(version.name)) is not None}
+    # A version in the format datavector-release/2 has no weights at this path, and evaluation files of other models.
+    evaluable = [name for name in ready_names if store.weights(name).is_file()]
     evaluation_results = {}
     if policy.spec.gate:
         for name in ready_names:
             evaluations = store.load_evaluations(name)
             evaluation_results[name] = {hospital: evaluation.counts for hospital, evaluation in evaluations.items()}
-    contradictions = {name: store.contradictions(name) for name in ready_names if name not in without_weights}
-    records = UpdateRecords(store, policy.name)
+    contradictions = {name: store.contradictions(name) for name in evaluable}
     return replace(
         state,
-        update=records.update(),
-        agents=records.agents(),
-        marks=read_marks(store),
-        replay_grace_until=snapshot.replay_grace_until,
-        hold=snapshot.hold,
+        agents=read_agents(store, policy.name),
         reports=reports,
-        feature_statistics={backbone: store.feature_statistics(backbone) for backbone in backbones},
-        guests={backbone: GuestStore(store.root).guests(backbone, snapshot.withdrawn) for backbone in backbones},
-        # Skip versions in the old format datavector-release/2, which have no weights at this path: their evaluation
-        # files describe other models.
-        evaluators={name: store.evaluators(name) for name in ready_names if name not in without_weights},
+        evaluators={name: store.evaluators(name) for name in evaluable},
         contradictions=contradictions,
         thresholds={name: lowest_thresholds(store.release(name)) for name in evaluation_results},
         with_outdated_results=frozenset(
@@ -207,16 +192,14 @@ def _read_policy_state(
             name for name in (*ready_names, *reports) if has_thresholds(store.release(name))
         ),
         evaluation_results=evaluation_results,
-        running=snapshot.running,
-        failures={name: failures[name] for name in pending_names if name in failures},
-        troubles={name: troubles[name] for name in pending_names if name in troubles},
-        silent_hospitals=silent_hospitals,
         other_bases=tuple(other for other in snapshot.bases.values() if other is not base),
-        without_weights=without_weights,
+        without_weights=frozenset(ready_names).difference(
+            name for name in evaluable if store.start_weights(name).is_file()
+        ),
         is_store_full=base is not None and not store.has_room(_bytes_for_next_version(base)),
     )
 
 
 def _bytes_for_next_version(base: BaseModelFolder) -> int:
-    """Return the disk space for one more vector, the merged weights, and a release with the full model."""
-    return 2 * base.vector_layout.size + base.layout.size
+    """Return the disk space for one more vector, two files of merged weights, and a release with the full model."""
+    return 3 * base.vector_layout.size + base.layout.size

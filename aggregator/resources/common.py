@@ -15,6 +15,8 @@ from typing import Annotated, Any, ClassVar, Literal, Self, get_args
 from pydantic import BaseModel, ConfigDict, Field, StringConstraints
 from pydantic.alias_generators import to_camel
 
+from datavector.utils.clock import utc_now as utc_now
+
 GROUP = "datavector.dev"
 API_VERSION = "v1alpha1"
 UNIX_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
@@ -166,5 +168,6 @@ class Artifact(FrozenModel):
     size: int = Field(gt=0, description="Size in bytes.")
 
 
-def utc_now() -> datetime:
-    return datetime.now(UTC)
+def discard_future(time: datetime, now: datetime) -> datetime:
+    """Replace a timestamp from the future by the Unix epoch, so that a wrong clock cannot cause a long wait."""
+    return time if time <= now + MAX_CLOCK_SKEW else UNIX_EPOCH

@@ -8,12 +8,12 @@ Tests: tests/aggregator/resources/test_validation.py, tests/aggregator/resources
 from __future__ import annotations
 
 from datetime import timedelta
-from typing import Annotated, Any, ClassVar, Literal, Self
+from typing import Annotated, ClassVar, Literal, Self
 
 from pydantic import BeforeValidator, Field, StringConstraints, model_validator
 
 from aggregator.resources.common import Condition, FrozenModel, Metadata, Name, Resource
-from aggregator.resources.update import UpdateStatus
+from aggregator.resources.update import NextUpdate, TrainingRequest, UpdateStatus
 from datavector.errors import ConfigError
 from datavector.merge import configure_method
 from datavector.release.card_fields import CardFields
@@ -42,11 +42,9 @@ class MethodChoice(FrozenModel):
     )
     parameters: Parameters = Field(default={}, description="Numeric parameters of the method, such as scale.")
 
-    def resolve(self, default_method: str) -> dict[str, Any]:
-        """Return the method's name and parameters, with `auto` replaced by the base model's `default_method`."""
-        if self.name == AUTO:
-            return {"name": default_method, "parameters": {}}
-        return {"name": self.name, "parameters": self.parameters}
+    def resolve(self, default_method: str) -> MethodChoice:
+        """Return this choice, with `auto` replaced by the base model's `default_method`."""
+        return MethodChoice(name=default_method) if self.name == AUTO else self
 
     def check(self) -> None:
         """Raise ConfigError if the method or one of its parameters is unknown."""
@@ -57,7 +55,7 @@ class MethodChoice(FrozenModel):
 
 
 class Trigger(FrozenModel):
-    min_hospitals: int = Field(default=2, ge=1, description="Minimum number of hospitals in a version.")
+    min_hospitals: int = Field(default=2, ge=1, description="Minimum number of hospitals whose vectors a merge adds.")
     together: int | None = Field(
         default=None,
         ge=1,
@@ -65,16 +63,17 @@ class Trigger(FrozenModel):
         "With 1, anyone who gets the models can compute a hospital's vector. See docs/architecture.md#cohorts.",
     )
     quiet_period_seconds: Seconds = Field(
-        default=60, description="A version is built once no upload has arrived for this long."
+        default=60,
+        description="Without expectedMembers, the first merge begins once no upload has arrived for this long.",
     )
     max_wait_seconds: Seconds = Field(
         default=3600,
-        description="Maximum delay of a version after enough hospitals have uploaded. At least quietPeriodSeconds.",
+        description="Maximum delay of that merge after enough hospitals have uploaded. At least quietPeriodSeconds.",
     )
     min_interval_seconds: Seconds | None = Field(
         default=None,
-        description="Minimum time between the starts of two updates. If it is set, running agents look for new "
-        "images by themselves. See docs/consortium.md#new-images.",
+        description="Minimum time from the start of an update until new data begin the next. If it is set, running "
+        "agents look for new images by themselves. See docs/consortium.md#new-images.",
     )
 
     @model_validator(mode="after")
@@ -87,7 +86,7 @@ class Trigger(FrozenModel):
 
     @property
     def min_cohort_size(self) -> int:
-        """The fewest hospitals whose vectors may enter or leave a version at once: `together`, or its default."""
+        """The fewest hospitals with a new vector in each merge: `together`, or its default."""
         return self.together or min(2, self.min_hospitals)
 
 
@@ -96,8 +95,7 @@ class GenerationSettings(FrozenModel):
         default=1,
         ge=0,
         le=100,
-        description="Maximum number of rounds in which hospitals retrain from a merged model. With 0, they train "
-        "only from the base model. Applies to DINOv2 and timm base models.",
+        description="Maximum number of retrainings in an update. With 0, hospitals train only from the base model.",
     )
     min_hospitals: int | None = Field(
         default=None,
@@ -107,7 +105,7 @@ class GenerationSettings(FrozenModel):
     )
     wait_seconds: Seconds | None = Field(
         default=None,
-        description="How long the aggregator waits for slow hospitals. Defaults to one day, except for founders. "
+        description="How long a step of an update waits for members. Defaults to one day. "
         "See docs/architecture.md#when-a-merge-happens.",
     )
 
@@ -207,8 +205,7 @@ class PolicySpec(FrozenModel):
     expected_members: tuple[Name, ...] | None = Field(
         default=None,
         max_length=1000,
-        description="Hospitals to wait for, which saves trainings. The web page lists those that have not "
-        "contributed. This does not restrict access.",
+        description="Hospitals that updates wait for. Defaults to all known hospitals. This does not restrict access.",
     )
     job: JobSettings = Field(default=JobSettings(), description="Settings of merge Jobs. Ignored outside Kubernetes.")
     history_limit: int = Field(default=5, ge=1, description="Number of Ready versions to keep.")
@@ -236,25 +233,25 @@ class PolicyStatus(FrozenModel):
     )
     latest_version: str | None = Field(default=None, description="The version that became Ready most recently.")
     served_version: str | None = Field(default=None, description="The version that is served to clients.")
-    waiting_for: str = Field(
-        default="",
-        description="A progress message. A count at its start is the number of hospitals that have uploaded.",
-    )
+    waiting_for: str = Field(default="", description="What the policy is doing, in at most 120 characters.")
     update: UpdateStatus | None = Field(default=None, description="The running or last update of the model.")
-    alone: tuple[Name, ...] = Field(
-        default=(), description="Hospitals whose new vector is waiting for a cohort; see spec.trigger.together."
+    next_update: NextUpdate = Field(default=NextUpdate(), description="Why and when the next update begins.")
+    training: TrainingRequest | None = Field(default=None, description="The training that hospitals are asked for.")
+    keeping_images: tuple[Name, ...] = Field(
+        default=(), description="Hospitals that are asked to leave new images for the next update."
     )
-    parted: tuple[Name, ...] = Field(
-        default=(),
-        description="Hospitals that are asked to retrain, because releasing their old vectors would reveal the vector "
-        "of a hospital that left their cohort.",
+    cohort_size: int = Field(
+        default=1, description="Minimum number of new vectors in a merge; 1 if the method reveals vectors anyway."
     )
+    top_up_hospitals: tuple[Name, ...] = Field(default=(), description="Hospitals that would train a top-up.")
     conditions: tuple[Condition, ...] = Field(
         default=(),
         description="Ready: the policy is being reconciled. Stalled: its spec must be corrected. ModelAvailable: a "
         "version is served. Company: cohorts prevent versions from revealing a single hospital's vector. StoreHasRoom: "
         "the store has room for another vector. Described: the intended use is stated. Guarded: the deny list is "
-        "valid. ConsentConfirmed: every contributor's withdrawals have arrived since the last restore.",
+        "valid. ConsentConfirmed: every contributor's withdrawals have arrived since the last restore. "
+        "BaseModelCurrent: the base model is not retired. UploadsUsed: nothing is quarantined or left out. "
+        "AgentsWorking: no member reports a failure. ErasuresDone: no erasure is open.",
     )
 
 

@@ -25,6 +25,15 @@ class Consent(StrEnum):
     WITHDRAWN = "Withdrawn"
 
 
+class Training(FrozenModel):
+    """What a hospital really used for a vector."""
+
+    epochs: int = Field(ge=0, description="Passes over the training images.")
+    steps: int = Field(ge=0, description="Optimiser steps.")
+    learning_rate: float = Field(ge=0, description="Peak learning rate.")
+    noise: float = Field(ge=0, description="Noise, as a share of each base matrix's root mean square.")
+
+
 class VectorSpec(FrozenModel):
     hospital: Name = Field(description="Hospital that uploaded the vector, as named in its certificate.")
     base_model_ref: Digest = Field(description="Digest of the base model that was fine-tuned.")
@@ -49,6 +58,7 @@ class VectorSpec(FrozenModel):
         ge=1,
         description="Sequence number of the vector of generation 0 whose training this one repeats with a new seed.",
     )
+    training: Training | None = Field(default=None, description="What the hospital used; absent if it did not say.")
     accepted: bool = Field(
         default=False, description="Set to true after a manual review to merge the vector although it is quarantined."
     )

@@ -10,11 +10,9 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable
-from dataclasses import dataclass
 from datetime import datetime
 from enum import StrEnum
-from operator import add
-from typing import Any, ClassVar, Literal
+from typing import Any, ClassVar
 
 from pydantic import Field
 
@@ -30,6 +28,7 @@ from aggregator.resources.common import (
     ready_conditions,
 )
 from aggregator.resources.policy import MethodChoice
+from aggregator.resources.vector import DataVector, Training
 
 
 class Phase(StrEnum):
@@ -59,9 +58,10 @@ class VersionInput(FrozenModel):
     hospital: Name = Field(description="Hospital that uploaded the vector.")
     digest: Digest = Field(description="Digest of the vector's file.")
     sample_count: int = Field(description="Number of training images.")
-    reported_count: int = Field(
-        alias="toldCount", default=0, description="Training images in the classes whose counts are not suppressed."
+    class_counts: tuple[int, ...] = Field(
+        default_factory=tuple, description="Training images per class, as announced with the vector."
     )
+    training: Training | None = Field(default=None, description="What the hospital used; absent if it did not say.")
     generation: int = Field(default=0, description="Generation of the vector.")
     is_inherited: bool = Field(
         alias="held",
@@ -69,18 +69,26 @@ class VersionInput(FrozenModel):
         description="True if the vector is inherited from a model that this version builds on.",
     )
 
+    @classmethod
+    def of(cls, vector: DataVector) -> VersionInput:
+        """Return the entry of a vector that a version adds."""
+        spec = vector.spec
+        return cls(
+            data_vector=vector.name,
+            hospital=spec.hospital,
+            digest=spec.artifact.digest,
+            sample_count=spec.sample_count,
+            class_counts=spec.class_counts,
+            training=spec.training,
+            generation=spec.generation,
+        )
 
-class VersionStatistics(FrozenModel):
-    hospital: Name = Field(description="Hospital that uploaded the feature statistics.")
-    digest: Digest = Field(description="Digest of the feature statistics.")
 
+class FormerUpload(FrozenModel):
+    """An upload of a kind that only stored versions contain. Its withdrawal still revokes them."""
 
-class VersionGuest(VersionStatistics):
-    is_inherited: bool = Field(
-        alias="held",
-        default=False,
-        description="True if the statistics are inherited from a model that this version builds on.",
-    )
+    hospital: Name = Field(description="Hospital that sent it.")
+    digest: Digest = Field(description="Digest of the upload.")
 
 
 class VersionSpec(FrozenModel):
@@ -98,24 +106,12 @@ class VersionSpec(FrozenModel):
         "generation 0.",
     )
     backbone_id: str = Field(
-        alias="body",
-        default="",
-        description="Digest that identifies the merged backbone. Versions with the same body differ only in the head.",
+        alias="body", default="", description="The merge's key in the store's record of all merges."
     )
-    feature_statistics: tuple[VersionStatistics, ...] = Field(
-        alias="visits", default=(), description="Feature statistics from which the head is fitted, sorted by hospital."
-    )
-    guests: tuple[VersionGuest, ...] = Field(
-        default=(), description="Differentially private feature statistics of guests (DP-only participants)."
+    former_uploads: tuple[FormerUpload, ...] = Field(
+        alias="guests", default=(), description="Deprecated: uploads other than vectors, in versions up to 0.22.0."
     )
     inputs_hash: str = Field(description="SHA-256 of all inputs of the version.")
-    class_counts: dict[str, tuple[int, ...]] | None = Field(
-        default=None,
-        description="Training images per class, by hospital, as reported with the vectors. Multi-label models only.",
-    )
-    rare_classes: tuple[int, ...] | None = Field(
-        default=None, description="Indices of the classes that no hospital had enough images to train on."
-    )
 
 
 class Score(FrozenModel):
@@ -143,31 +139,15 @@ class Evaluation(FrozenModel):
     all: Score | None = Field(default=None, description="Score pooled over these hospitals.")
 
 
-class HeadReport(FrozenModel):
-    """How a version's classification head was obtained."""
-
-    kind: Literal["merged", "site", "hospitals"] = Field(
-        description="merged: merged from the hospitals' heads. site: fitted on the aggregator's reference set. "
-        "hospitals: fitted on the hospitals' feature statistics."
-    )
-    hospitals: dict[str, float] = Field(
-        default_factory=dict,
-        description="Each hospital's share of the pooled feature statistics. The reference set has the share that "
-        "hospitals and guests leave.",
-    )
-    guests: dict[str, float] = Field(
-        default_factory=dict, description="Each guest's share of the pooled feature statistics."
-    )
-    images: int = Field(default=0, description="Images behind the hospitals' feature statistics, excluding guests.")
-    note: str = Field(default="", description="Human-readable remarks, such as which statistics were excluded.")
-
-
 class VersionStatus(FrozenModel):
     phase: Phase = Field(default=Phase.PENDING, description="Lifecycle phase of the version.")
     attempts: int = Field(default=0, description="Failed attempts of the merge Job, not counting transient failures.")
     retry_at: datetime | None = Field(default=None, description="When the merge Job is retried.")
     message: str = Field(default="", description="Human-readable details about the phase.")
-    head: HeadReport | None = Field(default=None, description="How the classification head was obtained.")
+    is_last: bool = Field(
+        alias="last", default=False, description="True for the last model of an update, which hospitals evaluate."
+    )
+    is_interim: bool = Field(alias="interim", default=False, description="True while its update is still running.")
     evaluation: Evaluation | None = Field(default=None, description="Scores on held-out images.")
     weights_sha256: str = Field(default="", description="SHA-256 of the merged weights.")
     release_digest: str = Field(default="", description="Digest of the release's immutable files: model and labels.")
@@ -199,11 +179,6 @@ class ModelVersion(Resource):
         return self.condition("Ready").reason not in ("", Phase.PENDING)
 
     @property
-    def has_final_head(self) -> bool:
-        """Whether the head is fitted on hospitals' feature statistics."""
-        return self.status.head is not None and self.status.head.kind == "hospitals"
-
-    @property
     def hospitals(self) -> tuple[str, ...]:
         """The hospitals with a vector in the version, sorted."""
         return tuple(sorted({entry.hospital for entry in self.spec.inputs}))
@@ -230,28 +205,19 @@ class ModelVersion(Resource):
         return {entry.hospital: entry for entry in oldest_first}
 
     @property
-    def disclosed_sizes(self) -> dict[str, int]:
-        """Each hospital's number of training images in the classes whose counts it did not suppress."""
-        sizes = {hospital: entry.reported_count for hospital, entry in self.current_inputs.items()}
-        for hospital, counts in (self.spec.class_counts or {}).items():  # multi-label: absent and present, by finding
-            sizes[hospital] = max(map(add, counts[::2], counts[1::2]), default=0)
-        return sizes
-
-    @property
-    def latest_contributors(self) -> frozenset[str]:
-        """The hospitals that contributed a vector to the version's latest generation."""
-        latest = (entry for entry in self.summed_inputs if entry.generation == self.spec.generation)
-        return frozenset(entry.hospital for entry in latest)
+    def added_inputs(self) -> tuple[VersionInput, ...]:
+        """The vectors that the version adds to its parent model."""
+        return tuple(entry for entry in self.spec.inputs if not entry.is_inherited)
 
     @property
     def added_vectors(self) -> dict[str, str]:
-        """The vectors that the version adds to its parent model, as {vector name: hospital}."""
-        return {entry.data_vector: entry.hospital for entry in self.spec.inputs if not entry.is_inherited}
+        """The same, as {vector name: hospital}."""
+        return {entry.data_vector: entry.hospital for entry in self.added_inputs}
 
     @property
-    def sources(self) -> tuple[VersionInput | VersionGuest, ...]:
-        """The inputs whose withdrawal revokes the version: vectors, and guests' statistics."""
-        return (*self.spec.inputs, *self.spec.guests)
+    def sources(self) -> tuple[VersionInput | FormerUpload, ...]:
+        """The uploads whose withdrawal revokes the version."""
+        return (*self.spec.inputs, *self.spec.former_uploads)
 
     @property
     def vector_names(self) -> frozenset[str]:
@@ -311,28 +277,22 @@ def newest_ready(versions: Iterable[ModelVersion]) -> ModelVersion | None:
     return max(ready, key=lambda version: (version.status.ready_at or UNIX_EPOCH, version.name), default=None)
 
 
-def current_versions(versions: Iterable[ModelVersion]) -> list[ModelVersion]:
-    """Return, for each generation in turn, the newest Ready version that has it."""
-    current: list[ModelVersion] = []
-    candidates = list(versions)
-    while newest := newest_ready(version for version in candidates if version.spec.generation >= len(current)):
-        current.append(newest)
-    return current
+def versions_to_evaluate(versions: Iterable[ModelVersion]) -> list[ModelVersion]:
+    """Return the versions of one policy that hospitals may evaluate: the newest last model, then the served one.
+
+    The release gate compares the two at the hospitals that have evaluated both.
+    """
+    last_models = [version for version in versions if version.status.is_last]
+    candidates = (newest_ready(last_models), newest_served(last_models))
+    return [*{version.name: version for version in candidates if version}.values()]
 
 
 def current_vectors(versions: Iterable[ModelVersion]) -> set[str]:
     """Name the vectors that were merged last in each generation of one policy."""
-    return {
-        entry.data_vector
-        for generation, version in enumerate(current_versions(versions))
-        for entry in version.summed_inputs
-        if entry.generation == generation
-    }
-
-
-@dataclass(frozen=True)
-class StatisticsUpload:
-    """The digest and upload time of the feature statistics from one hospital's evaluation."""
-
-    digest: str
-    at: datetime
+    candidates = list(versions)
+    names = set[str]()
+    generation = 0
+    while newest := newest_ready(version for version in candidates if version.spec.generation >= generation):
+        names.update(entry.data_vector for entry in newest.summed_inputs if entry.generation == generation)
+        generation += 1
+    return names

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
-from aggregator.control.planning.policy_state import PolicyState
+from aggregator.control.planning.merges import new_version
 from aggregator.control.planning.revocation import mark_withdrawn, revoke_affected
+from aggregator.control.planning.vector_index import by_hospital
 from aggregator.resources.common import Artifact, Metadata
 from aggregator.resources.policy import (
     GenerationSettings,
@@ -20,10 +21,10 @@ from aggregator.resources.policy import (
     Trigger,
 )
 from aggregator.resources.vector import DataVector, VectorSpec, VectorStatus
-from aggregator.resources.version import Evaluation, HeadReport, ModelVersion, Phase, StatisticsUpload
+from aggregator.resources.version import Evaluation, ModelVersion, Phase
 from datavector.artifacts.base_model import BaseModelFolder, Input, Origin
 from datavector.artifacts.safetensors_io import Layout, TensorSpec
-from datavector.artifacts.training_recipe import full_fine_tuning_recipe
+from datavector.artifacts.training_recipe import Recipe
 from datavector.labels import UNNAMED_CLASSES
 
 START = datetime(2030, 1, 1, tzinfo=UTC)
@@ -36,13 +37,12 @@ BASE = BaseModelFolder(
     head_seed=0,
     pretrained="",
     origin=Origin(),
-    trained=(),
-    recipe=full_fine_tuning_recipe(any_orientation=False),
+    trained=("weight",),
+    recipe=Recipe(),
     reference_summary={},
     layout=Layout((TensorSpec("weight", (200,)),)),  # so that a vector has 1000 bytes
     digest="sha256:" + "b" * 64,
 )
-PROVISIONAL_HEAD = HeadReport(kind="site", images=80)
 SCORE = {"images": 50, "accuracy": 0.9, "margin": 0.08, "balancedAccuracy": 0.85, "balancedMargin": 0.1}
 
 
@@ -117,37 +117,19 @@ def vector(
     )
 
 
-def statistics_upload(hospital: str, *, at: float = 0) -> StatisticsUpload:
-    """Return the record of feature statistics that a hospital uploaded at the given time."""
-    return StatisticsUpload("sha256:" + hashlib.sha256(hospital.encode()).hexdigest(), START + timedelta(seconds=at))
-
-
 def version(
     merge_policy: MergePolicy,
     *vectors: DataVector,
     phase: Phase = Phase.PENDING,
     at: float = 0,
-    feature_statistics: Mapping[str, StatisticsUpload] | None = None,
     **changes: Any,
 ) -> ModelVersion:
-    """Return the version that a policy builds from the newest consented `vectors`, in `phase` since the time `at`.
-
-    The cohort rule is ignored.
-
-    Args:
-        feature_statistics: Feature statistics for the merged backbone, by hospital.
-    """
-    trigger = merge_policy.spec.trigger.model_copy(update={"together": 1})
-    merge_policy = merge_policy.model_copy(update={"spec": merge_policy.spec.model_copy(update={"trigger": trigger})})
-    desired = PolicyState(merge_policy, BASE, vectors).desired_version
+    """Return the merge of the newest `vectors`, in `phase` since the time `at`. A Ready one is a last model."""
+    merged = new_version(merge_policy, BASE, by_hospital(vector for vector in vectors if vector.has_consent).values())
     time = START + timedelta(seconds=at)
-    if feature_statistics:
-        desired = PolicyState(
-            merge_policy, BASE, vectors, feature_statistics={desired.spec.backbone_id: feature_statistics}
-        ).desired_version
     if phase is Phase.READY:
-        changes.setdefault("ready_at", time)
-    return desired.with_phase(phase, now=time, **changes)
+        changes = {"ready_at": time, "is_last": True, **changes}
+    return merged.with_phase(phase, now=time, **changes)
 
 
 def evaluation(**hospitals: bool) -> Evaluation:

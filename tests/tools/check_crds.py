@@ -180,13 +180,20 @@ FIELD_KEYS: dict[tuple[type, str], Json] = {
     (Resources, "limits"): _QUANTITIES,
     (MethodChoice, "name"): {"enum": [*method_names(), AUTO]},
 }
-# Fields that only stored objects have, by class name. The API server would prune them before `migrations.decode` sees
+# Fields that only stored objects have, by class name. The API server would prune them before `stored.decode` sees
 # them, since the CRDs are upgraded before the operator.
 STORED_FIELDS: dict[str, Json] = {
-    "VectorSpec": {"released": {"description": "Deprecated: read as accepted, and cannot be set.", "type": "boolean"}}
+    "VectorSpec": {"released": {"description": "Deprecated: read as accepted, and cannot be set.", "type": "boolean"}},
+    "VersionStatus": {
+        "head": {
+            "description": "Deprecated: tells whether a version of 0.22.0 or older is a last model.",
+            "type": "object",
+            "properties": {"kind": {"description": "Deprecated.", "type": "string"}},
+        }
+    },
 }
 # Lists of type map (x-kubernetes-list-type), with the field that is their unique key.
-LIST_KEYS = {"conditions": "type", "inputs": "dataVector", "visits": "hospital", "guests": "digest"}
+LIST_KEYS = {"conditions": "type", "inputs": "dataVector", "guests": "digest"}
 
 
 # --- Printer columns ------------------------------------------------------------------------------------------
@@ -246,12 +253,7 @@ COLUMNS: dict[type[Resource], list[Json]] = {
         condition_column("Ready"),
         condition_column("Gate", "reason", kind="Served", wide=True),
         column("Generation", ".spec.generation", "integer", wide=True, description="0: trained from the base model."),
-        column(
-            "Head-Fitted-On",
-            ".status.head.kind",
-            wide=True,
-            description="site: the reference set (provisional). hospitals: their statistics (final).",
-        ),
+        column("Interim", ".status.interim", "boolean", wide=True, description="Its update is still running."),
         column(
             "Balanced-Accuracy",
             ".status.evaluation.all.balancedAccuracy",

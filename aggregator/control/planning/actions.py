@@ -10,9 +10,9 @@ from datetime import datetime
 
 from aggregator.resources.base_model import BaseModelResource
 from aggregator.resources.policy import MergePolicy
+from aggregator.resources.update import UpdateStatus
 from aggregator.resources.vector import DataVector
 from aggregator.resources.version import ModelVersion
-from aggregator.store.updates import Update
 
 
 class Action:
@@ -21,7 +21,7 @@ class Action:
 
 @dataclass(frozen=True)
 class VersionAction(Action):
-    """Base class of the actions on one merged model. `version` is the name of its ModelVersion resource."""
+    """Base class of the actions on the version of this name."""
 
     version: str
 
@@ -47,56 +47,36 @@ class SaveStatus(Action):
 
 @dataclass(frozen=True)
 class SaveUpdate(Action):
-    """Save the progress of a policy's update (its cycle of merging and retraining).
-
-    Attributes:
-        previous: The `Update` that was saved last; None if there is none.
-        changes: The successive values of the `Update` since `previous`. Only the last is saved, but all are used to
-            emit the events for an update's start and end.
-    """
+    """Save a policy's status, and emit events for what its update has done since `previous`."""
 
     policy: MergePolicy
-    previous: Update | None
-    changes: tuple[Update, ...]
+    previous: UpdateStatus | None
 
 
 @dataclass(frozen=True)
 class RecordReleases(Action):
-    """Add `versions` to the store's history of released models. A restored backup may lack them.
-
-    `anonymity_cohorts` needs the full history, to check that comparing released models reveals no hospital's vector.
-    """
+    """Add `versions` to the store's record of all merges, which `cohorts` needs. A restored backup may lack them."""
 
     versions: tuple[ModelVersion, ...]
 
 
 class RecordEvaluations(VersionAction):
-    """Copy hospitals' evaluation results for a model into its status and its release (the folder that clients get).
+    """Copy hospitals' evaluation results into a version's status and release.
 
     Results that a hospital has withdrawn are erased first.
     """
 
 
 class RunJob(VersionAction):
-    """Start the merge job that builds a model version."""
+    """Start the merge job that builds a version."""
 
 
 class StopJob(VersionAction):
-    """Ask a model version's merge job to terminate."""
+    """Ask a version's merge job to terminate."""
 
 
 class EraseVersion(VersionAction):
     """Delete a version's files from the store. The ModelVersion resource is kept."""
-
-
-@dataclass(frozen=True)
-class EraseFeatureStatistics(Action):
-    """Delete the feature statistics that hospitals computed with `backbone`, once no model uses that backbone.
-
-    Their purpose was to fit a classification head for it.
-    """
-
-    backbone: str
 
 
 @dataclass(frozen=True)

@@ -1,50 +1,34 @@
-"""Removes a patient's data from the models without interrupting service. This is called an *erasure*.
+"""Erasures: a hospital removes a patient from the models without interrupting service.
 
-Withdrawing a vector revokes every model that contains it. So the patient's hospital replaces its vectors first:
-
-1. The hospital trains a new vector from the base model, without the patient.
-2. It uploads that vector with a *mark*, a number n. The mark means "I will withdraw all my vectors with a sequence
-   number of n or less". Those are the *old vectors*.
-3. The aggregator merges the new vector (see `update_start`). It leaves out the old vectors, and every vector that was
-   retrained from a model containing them (see `slot_table`).
-4. The hospital's agent polls until no model in use contains the old vectors, or until its own deadline. Then it
-   withdraws them.
-
-The code calls the old vectors *listed*. The erasure is *open* until they are withdrawn.
+A withdrawal revokes every model with the withdrawn vectors, so the hospital replaces them first. It uploads a first
+vector with a *mark*, a number n, which means "I will withdraw my vectors up to sequence number n". Those vectors are
+*listed*. An update builds a model without them, and the agent withdraws them once they are no longer *needed*, or at
+its own deadline. After a change of base model, any first vector serves as the replacement.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping, Set
+from collections.abc import Collection, Iterator, Mapping, Set
 from datetime import datetime
 
+from aggregator.control.planning.vector_index import VectorIndex
 from aggregator.resources.common import UNIX_EPOCH
 from aggregator.resources.policy import MergePolicy
-from aggregator.resources.vector import DataVector
 from aggregator.resources.version import SERVED, ModelVersion, Phase, newest_served
 from aggregator.store.updates import AgentStatus
 
 
-def listed_by(
-    marked: Iterable[DataVector], vectors: Collection[DataVector], marks: Mapping[str, int]
-) -> dict[str, set[str]]:
-    """Return the vectors that hospitals have announced they will withdraw, as {hospital: vector names}.
-
-    To erase a patient, a hospital uploads a replacement vector with a *mark*, a number n. The mark means "I will
-    withdraw all my vectors with a sequence number of n or less". Vectors that are already withdrawn are not returned.
-
-    Args:
-        marked: The vectors whose marks are read. A vector without a mark is ignored.
-        vectors: The vectors from which the result is chosen.
-        marks: {name of a replacement vector: its mark}.
-    """
+def listed_vectors(vectors: VectorIndex, marks: Mapping[str, int]) -> dict[str, set[str]]:
+    """Return, by hospital, the names of the listed vectors that have a usable replacement and are not withdrawn yet."""
+    last_listed = {
+        vector.spec.hospital: marks[vector.name]
+        for vector in vectors.oldest_first
+        if vector.name in marks and vector.is_usable
+    }
     listed: dict[str, set[str]] = {}
-    for replacement in (vector for vector in marked if vector.name in marks):
-        hospital = replacement.spec.hospital
-        for vector in vectors:
-            is_listed = vector.spec.hospital == hospital and vector.spec.sequence <= marks[replacement.name]
-            if is_listed and vector.has_consent:
-                listed.setdefault(hospital, set()).add(vector.name)
+    for vector in vectors.oldest_first:
+        if vector.spec.sequence <= last_listed.get(vector.spec.hospital, 0):
+            listed.setdefault(vector.spec.hospital, set()).add(vector.name)
     return listed
 
 
@@ -57,8 +41,7 @@ def needed_vectors(
 ) -> Iterator[tuple[str, str]]:
     """Yield (base model digest, vector's SHA-256) for each vector of `hospital` that is part of a model still in use.
 
-    A model is in use if the aggregator serves it, or if some hospital may still be serving a copy of it. When
-    `hospital` erases a patient, it delays withdrawing these vectors, so that service is not interrupted.
+    A model is in use if the aggregator serves it, or if some hospital may still be serving a copy of it.
     """
     served = newest_served(versions)
     held_names = {name for agent in agents.values() for name in agent.releases}
@@ -96,9 +79,5 @@ def awaited_followers(
 
 
 def _was_served(version: ModelVersion) -> bool:
-    """Whether a model version is served to clients now, or probably was in the past.
-
-    A Superseded version's status no longer says whether it was served. Assume that it was if its classification head
-    was fitted on hospitals' feature statistics (`has_final_head`).
-    """
-    return version.is_served or (version.status.phase is Phase.SUPERSEDED and version.has_final_head)
+    """Whether a version is served, or probably was. A Superseded version's status no longer says so."""
+    return version.is_served or (version.status.phase is Phase.SUPERSEDED and version.status.is_last)

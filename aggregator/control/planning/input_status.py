@@ -18,7 +18,6 @@ from datavector.artifacts.base_model import BaseModelFolder
 # Values for the `reason` field of a DataVector's Ready condition.
 START_REVOKED = "StartRevoked"  # the merged model from which this vector was trained has been revoked
 REPLACED = "Replaced"
-AWAITING_COHORT = "WaitsForCompany"
 
 ERASED: ConditionChanges = {"Erased": ("True", "Erased", "")}
 QUARANTINE_REMEDY = "accept it with spec.accepted: true, or withdraw it"
@@ -38,8 +37,6 @@ def with_vector_status(
     file_size: int | None,
     merged_in: tuple[str, ...] | None,
     now: datetime,
-    *,
-    is_awaiting_cohort: bool = False,
 ) -> DataVector:
     """Return a copy of the vector with an up-to-date status.
 
@@ -49,8 +46,6 @@ def with_vector_status(
         base: The vector's base model; None if it is missing from the store.
         file_size: The size in bytes of the vector's file; None if there is no file.
         merged_in: The names of the Ready ModelVersions that contain the vector; None if there are none.
-        is_awaiting_cohort: Whether the vector must wait for new vectors from other hospitals. If it were merged alone,
-            subtracting the previous model from the new one would reveal it.
     """
     status = vector.status
     changes: dict[str, Any] = {"merged_in": merged_in}
@@ -67,8 +62,6 @@ def with_vector_status(
         conditions = file_problem
     elif vector.quarantine_reason:
         conditions = _quarantine_conditions(vector.quarantine_reason)
-    elif is_awaiting_cohort:
-        conditions = ready_conditions(AWAITING_COHORT, "it is merged once other hospitals have sent new vectors")
     else:
         conditions = ready_conditions("Stored", f"{file_size} bytes")
     return vector.with_status(conditions, now, **changes)
@@ -95,7 +88,7 @@ def _file_problem_conditions(
 
 
 def mark_quarantined(vector: DataVector, reason: str, now: datetime) -> DataVector:
-    """Return a copy of the vector that is marked as quarantined: it is not merged until an administrator accepts it."""
+    """Return a copy of the vector that is marked as quarantined."""
     return vector.with_status({QUARANTINED: ("True", "OutOfLine", reason), **_quarantine_conditions(reason)}, now)
 
 
@@ -144,11 +137,6 @@ def _terminal_conditions(vector: DataVector) -> ConditionChanges:
     if ready.reason == START_REVOKED:
         return not_ready_conditions(START_REVOKED, ready.message, stalled=True)
     return not_ready_conditions(REPLACED, "the hospital has sent a newer one", stalled=True)
-
-
-def awaits_cohort(vector: DataVector) -> bool:
-    """Whether a vector's status says that it waits to be merged with other hospitals' new vectors, for anonymity."""
-    return vector.condition("Ready").reason == AWAITING_COHORT
 
 
 def is_status_current(vector: DataVector) -> bool:

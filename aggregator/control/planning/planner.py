@@ -1,7 +1,6 @@
 """Plans the aggregator's next actions, as a pure function of a `Snapshot` of its state and the time.
 
-`Reconciler.reconcile` calls `plan_round`, hands the actions to the `executor`, and plans again. A merge starts in the
-last step of `plan_round`, under the conditions that `versions._start_merge_when_due` lists.
+`Reconciler.reconcile` calls `plan_round`, hands the actions to the `executor`, and plans again.
 
 Actions are grouped by *scope*: a policy's name, or a label such as "the files of VERSION". An error normally stops only
 the remaining actions of its own scope. There are two exceptions:
@@ -15,18 +14,17 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterator
 from datetime import datetime
 
-from aggregator.control.planning.actions import Action, Fail, RecordReleases, RunJob, SaveStatus, StopJob
+from aggregator.control.planning.actions import Action, Fail, RecordReleases, RunJob, SaveStatus, StopJob, WakeAt
 from aggregator.control.planning.input_status import same_readiness, with_base_model_status, with_vector_status
 from aggregator.control.planning.policy_state import PolicyState
-from aggregator.control.planning.retention import plan_erasure
+from aggregator.control.planning.retention import plan_file_removal
 from aggregator.control.planning.snapshot import Snapshot
 from aggregator.control.planning.updates import plan_update
 from aggregator.control.planning.versions import abandon_versions, plan_versions, supersede
 from aggregator.control.planning.withdrawn_results import plan_result_erasure
 from aggregator.resources.version import Phase
 
-# A scope names a group of actions, and any error that they cause. Most scopes name a policy or resource. The scopes
-# below contain spaces, so they cannot clash with a policy's name.
+# These scopes contain spaces, so they cannot clash with a policy's name.
 # STORE_SCOPE is only for errors: the file store is missing, or lost resources could not be restored.
 STORE_SCOPE = "the store"
 STATUS_SCOPE = "status updates"
@@ -42,13 +40,12 @@ def update_scope(policy: str) -> str:
 def plan_round(snapshot: Snapshot, now: datetime, *, failed_scopes: Collection[str] = ()) -> dict[str, list[Action]]:
     """Return the actions of the first step below that has work to do, by scope.
 
-    A scope names a group of actions: it is a policy's name, or a label such as "the files of VERSION". The caller
-    executes the actions, takes a new snapshot, and calls this again until no work is left.
+    The caller executes the actions, takes a new snapshot, and calls this again until no work is left.
 
     Args:
         failed_scopes: The scopes in which an error has occurred in this reconciliation. Their actions are left out.
     """
-    # 1. Revoke the model versions that contain withdrawn data. Nothing may delay that, not even a missing file store.
+    # 1. Revoke the versions that contain withdrawn data. Nothing may delay that, not even a missing file store.
     revocations: dict[str, list[Action]] = {}
     for version in snapshot.revoked:  # only the versions whose revocation is not saved yet
         scope = f"the revocation of {version.name}"
@@ -74,26 +71,18 @@ def plan_round(snapshot: Snapshot, now: datetime, *, failed_scopes: Collection[s
     if erasures:
         return erasures
 
-    # 4. Begin, advance or end each policy's update (its cycle of merging and retraining). This comes before the merges
-    # of step 6, because the update's stage decides which uploads may be merged.
-    updates = {}
-    for name, state in snapshot.policy_states.items():
-        if update_scope(name) in failed_scopes:
-            continue
-        if actions := _plan_safely(plan_update, state, now):
-            updates[update_scope(name)] = actions
-    if updates:
-        return updates
-
-    # 5. Stop unneeded jobs and erase unneeded files, to free space for new merges. Skip that if a policy's actions have
+    # 4. Stop unneeded jobs and erase unneeded files, to free space for new merges. Skip that if a policy's actions have
     # just failed, because that policy may still need the files.
     policy_names = {policy.name for policy in snapshot.policies}
     plan = _plan_cleanup(snapshot, now) if policy_names.isdisjoint(failed_scopes) else {}
     policyless_versions = (version for version in snapshot.versions if version.spec.policy_ref not in policy_names)
     plan[ORPHANS_SCOPE] = abandon_versions(policyless_versions, now)
 
-    # 6. For each policy, start the next merge if it is due, and serve or retire the models that are already merged.
-    plan |= {name: _plan_safely(plan_versions, state, now) for name, state in snapshot.policy_states.items()}
+    # 5. Build, serve and retire each policy's versions. Once they are up to date, move its update on.
+    for name, state in snapshot.policy_states.items():
+        plan[name] = [] if name in failed_scopes else _plan_safely(plan_versions, state, now)
+        if all(isinstance(action, WakeAt) for action in plan[name]):
+            plan[update_scope(name)] = _plan_safely(plan_update, state, now)
     return {scope: actions for scope, actions in plan.items() if scope not in failed_scopes}
 
 
@@ -113,7 +102,7 @@ def _plan_safely(
 def _plan_status_changes(snapshot: Snapshot, now: datetime) -> Iterator[Action]:
     """Yield the actions that bring the status of vectors and base models up to date, and make two repairs.
 
-    - A released model version that is missing from the store's release history is added to it.
+    - A built version that is missing from the store's record of all merges is added to it.
     - A built version whose files have vanished from the store is marked as Superseded. It is then no longer served, and
       is built again if it is still needed.
     """
@@ -131,7 +120,6 @@ def _plan_status_changes(snapshot: Snapshot, now: datetime) -> Iterator[Action]:
             snapshot.file_sizes.get(vector.name, vector.spec.artifact.size),
             snapshot.merged_in.get(vector.name),
             now,
-            is_awaiting_cohort=vector.name in snapshot.awaiting_cohort,
         )
         if refreshed_vector is not vector:
             # Emit no event if the Ready condition is unchanged, because it would repeat the previous event.
@@ -162,13 +150,12 @@ def _plan_result_erasures(snapshot: Snapshot, now: datetime) -> Iterator[tuple[s
 
 def _plan_cleanup(snapshot: Snapshot, now: datetime) -> dict[str, list[Action]]:
     """Return the actions that stop jobs and erase files. A job that was already asked to stop is not asked again."""
-    actions = plan_erasure(
+    actions = plan_file_removal(
         snapshot.versions,
         snapshot.by_base.values(),
         running=snapshot.running,
         on_disk=snapshot.on_disk,
         blobs=snapshot.blobs,
-        backbones_with_statistics=snapshot.backbones_with_statistics,
         policies={policy.name for policy in snapshot.policies},
         now=now,
     )

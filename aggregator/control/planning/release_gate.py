@@ -1,4 +1,4 @@
-"""The checks that keep a newly built model version from clients: the policy's release gate, and built-in safeguards.
+"""The checks that keep a version from clients: the policy's release gate, and built-in safeguards.
 
 Hospitals evaluate each new version on their own patients, and upload histograms of its scores. The release gate checks
 minimum metrics on those histograms. The histograms also determine each class's *decision thresholds*, which clients
@@ -16,9 +16,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from aggregator.control.planning.final_head import missing_statistics_reason
-from aggregator.control.planning.slot_table import last_generation
-from aggregator.resources.policy import GateCriterion, MergePolicy, ReleaseGate
+from aggregator.resources.policy import GateCriterion, ReleaseGate
 from aggregator.resources.version import ModelVersion
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.evaluation.class_pairs import describe_unranked_pairs, find_unranked_pairs
@@ -80,58 +78,15 @@ def missing_thresholds_reason(
     return f"it waits for {awaited}, as it has no thresholds until then, and clients would get no decisions"
 
 
-def provisional_head_reason(version: ModelVersion, served: ModelVersion | None, base: BaseModelFolder) -> str:
-    """Return why `version` must wait for a final classification head before it replaces `served`, or "".
-
-    A head is *final* once it is fitted on feature statistics that hospitals upload. Until then it is *provisional*, and
-    can miss rare classes far more often. So a provisional head may not replace a final head, except in two cases:
-
-    - Both versions have the same base model, and its training recipe says not to wait for a final head.
-    - Even the largest hospital that contributed to `version` has too few images to fit a final head.
-    """
-    if served is None or version.has_final_head or not served.has_final_head:
+def unfinished_move_reason(version: ModelVersion, served: ModelVersion | None, members: Collection[str]) -> str:
+    """After a change of base model, return which members of `served` have no vector in `version` yet, or ""."""
+    if served is None or served.spec.base_model_ref == version.spec.base_model_ref:
         return ""
-    if served.spec.base_model_ref == base.digest and not base.recipe.rules.waits_for_final_head:
-        return ""
-    if missing_statistics_reason(base, version.disclosed_sizes.values()):
+    unmoved = sorted(set(served.hospitals).intersection(members).difference(version.hospitals))
+    if not unmoved:
         return ""
     return (
-        "its head is provisional until two hospitals have sent usable feature statistics; if they cannot, approve it "
-        "with spec.gate.approved (see docs/aggregator.md#release-gate)"
-    )
-
-
-def unfinished_move_reason(
-    version: ModelVersion, served: ModelVersion | None, policy: MergePolicy, bases: Mapping[str, BaseModelFolder]
-) -> str:
-    """After a change of base model, return why `version` may not replace `served` yet, or "" if it may.
-
-    The new model waits until the hospitals that trained the old one have caught up:
-
-    - Every hospital that contributed to `served` must have contributed to `version`.
-    - Those that took part in the last training round (generation) of `served` must also have taken part in the last
-      round of `version`. That round must be the policy's final one, or at least as late as the last round of `served`.
-
-    If the policy lists `expectedMembers`, only the listed hospitals are waited for. If none of them contributed to
-    `served`, the only rule is the second one, applied to all hospitals that contributed to `version`.
-    """
-    base = bases.get(version.spec.base_model_ref)
-    if served is None or base is None or served.spec.base_model_ref == base.digest:
-        return ""
-    generation = last_generation(policy, base)
-    if served.spec.generation < last_generation(policy, bases.get(served.spec.base_model_ref, base)):
-        # The served version has had fewer training rounds than the policy allows, perhaps because its hospitals decline
-        # to retrain. So do not require more rounds of the new version than the served version has had.
-        generation = min(generation, served.spec.generation)
-    finished = version.latest_contributors if version.spec.generation >= generation else frozenset[str]()
-    unfinished = (set(served.hospitals) - set(version.hospitals)) | (served.latest_contributors - finished)
-    if members := set(policy.spec.expected_members or ()):
-        has_same_hospitals = not members.isdisjoint(served.hospitals)
-        unfinished = unfinished & members if has_same_hospitals else set(version.hospitals) - finished
-    if not unfinished:
-        return ""
-    return (
-        f"these hospitals have not finished training the new base model: {format_list(sorted(unfinished), 20)} "
+        f"it lacks the vectors of {format_list(unmoved, 20)}, which the former base model's version has "
         "(to go on without one, list only the others in expectedMembers)"
     )
 

@@ -1,6 +1,6 @@
 """Data retention: which jobs to stop, which files to erase, and which ModelVersions and DataVectors to delete.
 
-A model version is in a *terminal phase* if it is Superseded, Failed or Revoked.
+A version is in a *terminal phase* if it is Superseded, Failed or Revoked.
 """
 
 from __future__ import annotations
@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from datetime import datetime, timedelta
 
-from aggregator.control.planning.actions import Action, EraseBlob, EraseFeatureStatistics, EraseVersion, StopJob
+from aggregator.control.planning.actions import Action, EraseBlob, EraseVersion, StopJob
 from aggregator.control.planning.input_status import mark_erased
 from aggregator.control.planning.vector_index import VectorIndex
 from aggregator.resources.policy import MergePolicy, PolicySpec
@@ -17,13 +17,12 @@ from aggregator.resources.version import TERMINAL_PHASES, ModelVersion, Phase, c
 from aggregator.store.erasure import Lineage
 
 
-def plan_erasure(
+def plan_file_removal(
     versions: Collection[ModelVersion],
     vectors_by_base: Iterable[VectorIndex],
     *,
     running: Collection[str],
     on_disk: Collection[str],
-    backbones_with_statistics: Collection[str],
     policies: Collection[str],
     now: datetime,
     blobs: Collection[tuple[str, str]] = (),
@@ -32,33 +31,27 @@ def plan_erasure(
 
     Each action gets its own key, such as "the files of VERSION", so that one failed action does not stop the others.
 
-    - If a version (merged model) is Superseded, Failed or Revoked, its job is stopped, and then its files are erased.
+    - If a version is Superseded, Failed or Revoked, its job is stopped, and then its files are erased.
     - A vector's file is erased if the vector was withdrawn, replaced, or trained from a revoked version. The file stays
       while a version is being built from it.
-    - A replaced vector's file also stays while a policy's newest model contains that vector. The replacement may have
-      to wait, and until it can be merged, new models are built from the old file.
-    - Hospitals compute feature statistics with a version's backbone, which several versions can share. The statistics
-      are erased once all those versions are Superseded, Failed or Revoked.
+    - A replaced vector's file also stays while a policy's newest model contains that vector. Its replacement may be
+      quarantined, or the model may have to be built again.
 
     Args:
         versions: All versions, including those of deleted policies.
         vectors_by_base: All vectors, grouped by base model.
         running: The names of the versions with a running job.
         on_disk: The names of the versions with files in the store.
-        backbones_with_statistics: The digests of the backbones for which there are feature statistics.
         policies: The names of the existing policies.
         blobs: (hospital, SHA-256) of each vector file in the store. Used to find erased files that a restored backup
             has brought back.
     """
     actions: dict[str, Action] = {}
-    live_backbones: set[str] = set()
     vectors_in_use: set[str] = set()
     for version in versions:
-        if version.status.phase not in TERMINAL_PHASES:
-            live_backbones.add(version.spec.backbone_id)
-        elif version.name in running:
+        if version.status.phase in TERMINAL_PHASES and version.name in running:
             actions[f"the job of {version.name}"] = StopJob(version.name)
-        elif version.name in on_disk:
+        elif version.status.phase in TERMINAL_PHASES and version.name in on_disk:
             actions[f"the files of {version.name}"] = EraseVersion(version.name)
         if version.status.phase is Phase.PENDING or version.name in running:
             vectors_in_use |= version.vector_names
@@ -79,15 +72,11 @@ def plan_erasure(
             if vector.name not in vectors_in_use:
                 revoked_start = vector.spec.start if vector.spec.start in withdrawn.versions else None
                 actions[f"the file of {vector.name}"] = EraseBlob(mark_erased(vector, now, revoked_start=revoked_start))
-
-    terminal_backbones = {version.spec.backbone_id for version in versions if version.status.phase in TERMINAL_PHASES}
-    for backbone in sorted(terminal_backbones.intersection(backbones_with_statistics) - live_backbones):
-        actions[f"the feature statistics for {backbone}"] = EraseFeatureStatistics(backbone)
     return actions
 
 
 def expired_resources(
-    policies: Iterable[MergePolicy],
+    policies: Collection[MergePolicy],
     versions: Iterable[ModelVersion],
     vectors: Collection[DataVector],
     *,
@@ -96,7 +85,7 @@ def expired_resources(
 ) -> list[ModelVersion | DataVector]:
     """Return the ModelVersion and DataVector resources that can be deleted because their retention period is over.
 
-    - A version (merged model) can expire if it is Superseded, Failed or Revoked, and its files are erased. The files of
+    - A version can expire if it is Superseded, Failed or Revoked, and its files are erased. The files of
       all vectors that were trained from it must be erased too.
     - A vector can expire if its file is erased, and no remaining version contains the vector.
 
@@ -109,15 +98,15 @@ def expired_resources(
     retention = {policy.name: timedelta(days=policy.spec.retention_days) for policy in policies}
     default_retention = timedelta(days=PolicySpec.model_fields["retention_days"].default)
     max_retention = max(retention.values(), default=default_retention)
-    start_version_names = {vector.spec.start for vector in vectors if not vector.status.erased_at}
+    needed = {vector.spec.start for vector in vectors if not vector.status.erased_at}
+    # Deleting an update's failed version asks for another attempt, which is an administrator's decision.
+    needed.update(policy.status.update.failed_version for policy in policies if policy.status.update)
     expired: list[ModelVersion | DataVector] = []
     vectors_in_use: set[str] = set()
     for version in versions:
         changed_at = max((condition.last_transition_time for condition in version.status.conditions), default=now)
         is_unused = (
-            version.status.phase in TERMINAL_PHASES
-            and version.name not in on_disk
-            and version.name not in start_version_names
+            version.status.phase in TERMINAL_PHASES and version.name not in on_disk and version.name not in needed
         )
         if is_unused and now - changed_at > retention.get(version.spec.policy_ref, max_retention):
             expired.append(version)

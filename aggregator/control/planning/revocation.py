@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterable
 from datetime import datetime
 
 from aggregator.resources.vector import Consent, DataVector
-from aggregator.resources.version import ModelVersion, Phase, VersionGuest, VersionInput
+from aggregator.resources.version import FormerUpload, ModelVersion, Phase, VersionInput
 from aggregator.store.erasure import Lineage
 
 
@@ -19,12 +19,7 @@ def mark_withdrawn(vector: DataVector, now: datetime) -> DataVector:
 
 
 def revoke_affected(withdrawn: Collection[str], versions: Iterable[ModelVersion], now: datetime) -> list[ModelVersion]:
-    """Return Revoked copies of the model versions that contain withdrawn data and are not Revoked yet.
-
-    Args:
-        withdrawn: The digests of all withdrawn uploads. An upload is a hospital's vector, or the feature statistics of
-            a guest (a participant that sends no vectors).
-    """
+    """Return Revoked copies of the versions that contain a `withdrawn` digest, and are not Revoked yet."""
     if not withdrawn:
         return []
     candidates = [version for version in versions if version.status.phase is not Phase.REVOKED]
@@ -38,5 +33,5 @@ def revoke_affected(withdrawn: Collection[str], versions: Iterable[ModelVersion]
     return revoked
 
 
-def _describe_source(source: VersionInput | VersionGuest) -> str:
-    return source.data_vector if isinstance(source, VersionInput) else f"the contribution of guest {source.hospital}"
+def _describe_source(source: VersionInput | FormerUpload) -> str:
+    return source.data_vector if isinstance(source, VersionInput) else f"an upload of {source.hospital}"

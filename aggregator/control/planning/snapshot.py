@@ -5,15 +5,12 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
-from datetime import datetime
 from functools import cached_property
 
-from aggregator.control.planning.anonymity_cohorts import Cohort
-from aggregator.control.planning.input_status import awaits_cohort, is_status_current
+from aggregator.control.planning.input_status import is_status_current
 from aggregator.control.planning.policy_state import PolicyState
 from aggregator.control.planning.vector_index import VectorIndex
 from aggregator.resources.base_model import BaseModelResource
-from aggregator.resources.common import UNIX_EPOCH
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector
 from aggregator.resources.version import ModelVersion, Phase, served_by_policy
@@ -27,10 +24,10 @@ class Snapshot:
     """The aggregator's state at one moment: its custom resources, the files in its store, and its running jobs.
 
     Attributes:
-        vectors: All vectors (hospitals' weight deltas). A vector appears as Withdrawn as soon as the store has recorded
+        vectors: A vector appears as Withdrawn as soon as the store has recorded
             a withdrawal of consent, even if its resource does not say so yet.
         by_base: The same vectors, by the digest of their base model.
-        versions: All versions (merged models). A version with withdrawn data appears as Revoked, even if its resource
+        versions: A version with withdrawn data appears as Revoked, even if its resource
             does not say so yet.
         revoked: The versions whose revocation has yet to be saved to their resource.
         unrecorded_withdrawals: The vectors whose withdrawal is saved in their resource or in the store, but not yet in
@@ -38,18 +35,11 @@ class Snapshot:
         bases: The store's base models, by digest.
         file_sizes: {vector name: file size in bytes, or None if there is no file}. A vector is listed only if its
             status has no `stored_at` time yet, or if its file has disappeared.
-        released: The history of the models that were ever built and became Ready. For each model's backbone ID, it has
-            the vectors that the model added to its parent, as {vector name: hospital}.
-        replay_grace_until: No version is built before this time. After a long outage, that gives hospitals
-            time to resend their withdrawals of consent.
         hold: Whose withdrawals have yet to arrive after a restore.
-        unrecorded_releases: The versions that became Ready, but are missing from the store's copy of `released`.
+        unrecorded_releases: The versions that became Ready, but are missing from the store's record of all merges.
         on_disk: The names of the versions with any files in the store.
         releases: The names of the versions whose files for clients are complete.
         blobs: (hospital, SHA-256) of each vector file in the store.
-        backbones_with_statistics: The backbones for which the store has hospitals' feature statistics.
-        withdrawn: The digests of all withdrawn uploads: vectors, and the feature statistics of guests (participants
-            that send no vectors).
         withdrawn_results: By version, the hospitals whose evaluation results are withdrawn but not erased yet.
         running: The names of the versions with a running job.
         stopping: The names of the versions whose running job was asked to stop.
@@ -66,15 +56,11 @@ class Snapshot:
     unrecorded_withdrawals: list[DataVector] = field(default_factory=list)
     bases: Mapping[str, BaseModelFolder] = field(default_factory=dict)
     file_sizes: Mapping[str, int | None] = field(default_factory=dict)
-    released: Mapping[str, Cohort] = field(default_factory=dict)
-    replay_grace_until: datetime = UNIX_EPOCH
     hold: RestoreHold = field(default_factory=RestoreHold)
     unrecorded_releases: tuple[ModelVersion, ...] = ()
     on_disk: Collection[str] = ()
     releases: Collection[str] = ()
     blobs: Collection[tuple[str, str]] = ()
-    backbones_with_statistics: Collection[str] = ()
-    withdrawn: frozenset[str] = frozenset()
     withdrawn_results: Mapping[str, frozenset[str]] = field(default_factory=dict)
     running: frozenset[str] = frozenset()
     stopping: frozenset[str] = frozenset()
@@ -107,15 +93,6 @@ class Snapshot:
         return {name: tuple(sorted(versions)) for name, versions in versions_by_vector.items()}
 
     @cached_property
-    def awaiting_cohort(self) -> frozenset[str]:
-        """The names of the vectors that are not merged yet, because too few other hospitals have sent a new vector.
-
-        A vector that was merged alone could be recovered by comparing the models before and after the merge.
-        """
-        waiting = {vector.name for state in self.policy_states.values() for vector in state.vectors_awaiting_cohort}
-        return frozenset(waiting - self.merged_in.keys())
-
-    @cached_property
     def vectors_to_refresh(self) -> list[DataVector]:
         """The vectors whose status the planner must compute again. Usually there are none.
 
@@ -127,6 +104,5 @@ class Snapshot:
             if vector.name in self.file_sizes
             or vector.status.merged_in != self.merged_in.get(vector.name)
             or vector.spec.base_model_ref not in self.bases
-            or awaits_cohort(vector) != (vector.name in self.awaiting_cohort)
             or not is_status_current(vector)
         ]

@@ -1,4 +1,4 @@
-"""Groups the vectors that hospitals have uploaded for one base model: newest, mergeable, obsolete and so on."""
+"""Groups the vectors that hospitals have uploaded for one base model: newest, usable, obsolete and so on."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class VectorIndex(tuple[DataVector, ...]):
 
     @cached_property
     def newest(self) -> tuple[DataVector, ...]:
-        """The newest vector for each combination of hospital, policy and round of training (`vector.slot`).
+        """The newest vector in each slot.
 
         Withdrawn vectors count. Two other kinds do not:
 
@@ -38,12 +38,8 @@ class VectorIndex(tuple[DataVector, ...]):
 
     @cached_property
     def eligible(self) -> tuple[DataVector, ...]:
-        """The vectors in `newest` that can be merged, sorted by digest.
-
-        If a hospital's newest vector is unusable (for example withdrawn or quarantined), its older vectors do not take
-        its place.
-        """
-        return sort_by_digest(vector for vector in self.newest if vector.is_usable)
+        """The vectors in `newest` that can be merged."""
+        return tuple(vector for vector in self.newest if vector.is_usable)
 
     @cached_property
     def usable(self) -> tuple[DataVector, ...]:
@@ -52,7 +48,7 @@ class VectorIndex(tuple[DataVector, ...]):
 
     @cached_property
     def quarantined(self) -> tuple[DataVector, ...]:
-        """The vectors in `newest` that are quarantined: kept out of merges until an administrator accepts them."""
+        """The vectors in `newest` that are quarantined."""
         return tuple(vector for vector in self.newest if vector.has_consent and vector.quarantine_reason)
 
     @cached_property
@@ -72,7 +68,7 @@ class VectorIndex(tuple[DataVector, ...]):
 
     @cached_property
     def retrained(self) -> tuple[DataVector, ...]:
-        """The vectors that were trained from a merged model (`spec.start`), and not from the base model."""
+        """The vectors that were trained from a merged model."""
         return tuple(vector for vector in self if vector.spec.start)
 
     @cached_property
@@ -81,8 +77,9 @@ class VectorIndex(tuple[DataVector, ...]):
         return tuple(sorted((vector for vector in self if vector.has_consent), key=replacement_order))
 
 
-def sort_by_digest(vectors: Iterable[DataVector]) -> tuple[DataVector, ...]:
-    return tuple(sorted(vectors, key=lambda vector: (vector.spec.artifact.digest, vector.name)))
+def by_hospital(vectors: Iterable[DataVector]) -> dict[str, DataVector]:
+    """Return each hospital's newest vector."""
+    return {vector.spec.hospital: vector for vector in sorted(vectors, key=replacement_order)}
 
 
 def replacement_order(vector: DataVector) -> tuple[int, datetime, str]:

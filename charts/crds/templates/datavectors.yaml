@@ -158,6 +158,31 @@ spec:
                   a new seed.
                 type: integer
                 minimum: 1
+              training:
+                description: What the hospital used; absent if it did not say.
+                type: object
+                required:
+                - epochs
+                - steps
+                - learningRate
+                - noise
+                properties:
+                  epochs:
+                    description: Passes over the training images.
+                    type: integer
+                    minimum: 0
+                  steps:
+                    description: Optimiser steps.
+                    type: integer
+                    minimum: 0
+                  learningRate:
+                    description: Peak learning rate.
+                    type: number
+                    minimum: 0
+                  noise:
+                    description: Noise, as a share of each base matrix's root mean square.
+                    type: number
+                    minimum: 0
               accepted:
                 description: Set to true after a manual review to merge the vector although it is quarantined.
                 type: boolean

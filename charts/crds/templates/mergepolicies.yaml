@@ -122,7 +122,7 @@ spec:
                   maxWaitSeconds: 3600
                 properties:
                   minHospitals:
-                    description: Minimum number of hospitals in a version.
+                    description: Minimum number of hospitals whose vectors a merge adds.
                     type: integer
                     minimum: 1
                     default: 2
@@ -132,20 +132,21 @@ spec:
                     type: integer
                     minimum: 1
                   quietPeriodSeconds:
-                    description: A version is built once no upload has arrived for this long.
+                    description: Without expectedMembers, the first merge begins once no upload has arrived for
+                      this long.
                     type: number
                     minimum: 0
                     maximum: 315360000
                     default: 60
                   maxWaitSeconds:
-                    description: Maximum delay of a version after enough hospitals have uploaded. At least quietPeriodSeconds.
+                    description: Maximum delay of that merge after enough hospitals have uploaded. At least quietPeriodSeconds.
                     type: number
                     minimum: 0
                     maximum: 315360000
                     default: 3600
                   minIntervalSeconds:
-                    description: Minimum time between the starts of two updates. If it is set, running agents look
-                      for new images by themselves. See docs/consortium.md#new-images.
+                    description: Minimum time from the start of an update until new data begin the next. If it is
+                      set, running agents look for new images by themselves. See docs/consortium.md#new-images.
                     type: number
                     minimum: 0
                     maximum: 315360000
@@ -163,8 +164,8 @@ spec:
                   most: 1
                 properties:
                   most:
-                    description: Maximum number of rounds in which hospitals retrain from a merged model. With 0,
-                      they train only from the base model. Applies to DINOv2 and timm base models.
+                    description: Maximum number of retrainings in an update. With 0, hospitals train only from the
+                      base model.
                     type: integer
                     minimum: 0
                     maximum: 100
@@ -175,8 +176,7 @@ spec:
                     type: integer
                     minimum: 1
                   waitSeconds:
-                    description: How long the aggregator waits for slow hospitals. Defaults to one day, except for
-                      founders. See docs/architecture.md#when-a-merge-happens.
+                    description: How long a step of an update waits for members. Defaults to one day. See docs/architecture.md#when-a-merge-happens.
                     type: number
                     minimum: 0
                     maximum: 315360000
@@ -329,8 +329,8 @@ spec:
                     maxLength: 500
                     default: ''
               expectedMembers:
-                description: Hospitals to wait for, which saves trainings. The web page lists those that have not
-                  contributed. This does not restrict access.
+                description: Hospitals that updates wait for. Defaults to all known hospitals. This does not restrict
+                  access.
                 type: array
                 maxItems: 1000
                 items:
@@ -490,33 +490,36 @@ spec:
                 description: The version that is served to clients.
                 type: string
               waitingFor:
-                description: A progress message. A count at its start is the number of hospitals that have uploaded.
+                description: What the policy is doing, in at most 120 characters.
                 type: string
               update:
                 description: The running or last update of the model.
                 type: object
                 required:
                 - number
+                - reason
                 - startedAt
                 - step
                 - stepStartedAt
-                - message
                 properties:
                   number:
                     description: Number of the update, from 1.
                     type: integer
                   reason:
-                    description: Why it began, if that is known.
+                    description: Why it began.
                     type: string
                     enum:
                     - FirstModel
-                    - JoiningHospital
-                    - Withdrawal
                     - NewBaseModel
-                    - AdminAction
-                    - InputLost
                     - NewData
-                    - LateWork
+                    - JoiningHospital
+                    - Erasure
+                    - Withdrawal
+                    - InputLost
+                    - AdminAction
+                  baseModelRef:
+                    description: Digest of its base model.
+                    type: string
                   startedAt:
                     description: When it began.
                     type: string
@@ -527,24 +530,73 @@ spec:
                     enum:
                     - Collecting
                     - Retraining
-                    - FinalHead
-                    - Thresholds
+                    - Evaluating
                     - Ended
                   stepStartedAt:
                     description: When it reached that step.
                     type: string
                     format: date-time
                   awaitedHospitals:
-                    description: Hospitals that the step waits for.
+                    description: Members that the step waits for.
                     type: array
                     items:
                       type: string
                       pattern: ^[a-z0-9]([a-z0-9.-]{0,61}[a-z0-9])?$
                   waitsUntil:
-                    description: When the step goes on without them, if it has enough from others; absent without
-                      a time limit.
+                    description: 'The step''s deadline: from then on, it ends as soon as it has enough vectors.'
                     type: string
                     format: date-time
+                  delivered:
+                    description: Hospitals that have done the step's work.
+                    type: array
+                    items:
+                      type: string
+                      pattern: ^[a-z0-9]([a-z0-9.-]{0,61}[a-z0-9])?$
+                  declined:
+                    description: Members that decline the step's work, each with the setting that causes it.
+                    type: object
+                    additionalProperties:
+                      type: string
+                  missingVectors:
+                    description: How many more vectors the step needs, even after its deadline.
+                    type: integer
+                  enoughAt:
+                    description: When the first model had enough vectors.
+                    type: string
+                    format: date-time
+                  missedCollection:
+                    description: Hospitals that did not answer while the update was collecting.
+                    type: array
+                    items:
+                      type: string
+                      pattern: ^[a-z0-9]([a-z0-9.-]{0,61}[a-z0-9])?$
+                  pendingVersion:
+                    description: The merge that is ending the step.
+                    type: string
+                    pattern: ^[a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?$
+                  version:
+                    description: 'Its newest merge: the one that hospitals retrain from, or else its last model.'
+                    type: string
+                    pattern: ^[a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?$
+                  failedVersion:
+                    description: A failed merge. Delete it to merge again.
+                    type: string
+                    pattern: ^[a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?$
+                  choices:
+                    description: What administrators had decided at the last merge. A change begins an update.
+                    type: object
+                    required:
+                    - settings
+                    properties:
+                      settings:
+                        description: The policy's method, generations and minimum numbers of hospitals.
+                        type: string
+                      accepted:
+                        description: Vectors that were accepted after a quarantine.
+                        type: array
+                        items:
+                          type: string
+                          pattern: ^[a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?$
                   outcome:
                     description: How it ended; absent while it runs.
                     type: string
@@ -552,20 +604,68 @@ spec:
                     - Served
                     - HeldBack
                     - Unchanged
-                    - TimedOut
                     - Failed
+                    - Abandoned
                   message:
-                    description: Why it began, what it waits for, and until when.
+                    description: Why it began, and its step or outcome.
                     type: string
-              alone:
-                description: Hospitals whose new vector is waiting for a cohort; see spec.trigger.together.
+              nextUpdate:
+                description: Why and when the next update begins.
+                type: object
+                properties:
+                  reason:
+                    description: Why another update is due; absent if none is.
+                    type: string
+                    enum:
+                    - FirstModel
+                    - NewBaseModel
+                    - NewData
+                    - JoiningHospital
+                    - Erasure
+                    - Withdrawal
+                    - InputLost
+                    - AdminAction
+                  notBefore:
+                    description: When trigger.minIntervalSeconds lets new data begin one; absent if it does now.
+                    type: string
+                    format: date-time
+              training:
+                description: The training that hospitals are asked for.
+                type: object
+                required:
+                - generation
+                properties:
+                  generation:
+                    description: Generation of the vectors; 0 for top-ups.
+                    type: integer
+                  start:
+                    description: Version to train from; absent for the base model.
+                    type: string
+                    pattern: ^[a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?$
+                  hospitals:
+                    description: Hospitals that are asked, each with the last sequence number that it has sent.
+                    type: object
+                    additionalProperties:
+                      type: integer
+                  candidates:
+                    description: Further hospitals, in the same form. The first that connect are asked for top-ups.
+                    type: object
+                    additionalProperties:
+                      type: integer
+                  topUps:
+                    description: How many of the candidates are needed.
+                    type: integer
+              keepingImages:
+                description: Hospitals that are asked to leave new images for the next update.
                 type: array
                 items:
                   type: string
                   pattern: ^[a-z0-9]([a-z0-9.-]{0,61}[a-z0-9])?$
-              parted:
-                description: Hospitals that are asked to retrain, because releasing their old vectors would reveal
-                  the vector of a hospital that left their cohort.
+              cohortSize:
+                description: Minimum number of new vectors in a merge; 1 if the method reveals vectors anyway.
+                type: integer
+              topUpHospitals:
+                description: Hospitals that would train a top-up.
                 type: array
                 items:
                   type: string
@@ -575,7 +675,8 @@ spec:
                   a version is served. Company: cohorts prevent versions from revealing a single hospital''s vector.
                   StoreHasRoom: the store has room for another vector. Described: the intended use is stated. Guarded:
                   the deny list is valid. ConsentConfirmed: every contributor''s withdrawals have arrived since
-                  the last restore.'
+                  the last restore. BaseModelCurrent: the base model is not retired. UploadsUsed: nothing is quarantined
+                  or left out. AgentsWorking: no member reports a failure. ErasuresDone: no erasure is open.'
                 type: array
                 items:
                   description: A standard Kubernetes condition (https://kubernetes.io/docs/reference/using-api/,

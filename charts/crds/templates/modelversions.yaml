@@ -44,10 +44,10 @@ spec:
       jsonPath: .spec.generation
       description: '0: trained from the base model.'
       priority: 1
-    - name: Head-Fitted-On
-      type: string
-      jsonPath: .status.head.kind
-      description: 'site: the reference set (provisional). hospitals: their statistics (final).'
+    - name: Interim
+      type: boolean
+      jsonPath: .status.interim
+      description: Its update is still running.
       priority: 1
     - name: Balanced-Accuracy
       type: number
@@ -153,10 +153,36 @@ spec:
                     sampleCount:
                       description: Number of training images.
                       type: integer
-                    toldCount:
-                      description: Training images in the classes whose counts are not suppressed.
-                      type: integer
-                      default: 0
+                    classCounts:
+                      description: Training images per class, as announced with the vector.
+                      type: array
+                      items:
+                        type: integer
+                    training:
+                      description: What the hospital used; absent if it did not say.
+                      type: object
+                      required:
+                      - epochs
+                      - steps
+                      - learningRate
+                      - noise
+                      properties:
+                        epochs:
+                          description: Passes over the training images.
+                          type: integer
+                          minimum: 0
+                        steps:
+                          description: Optimiser steps.
+                          type: integer
+                          minimum: 0
+                        learningRate:
+                          description: Peak learning rate.
+                          type: number
+                          minimum: 0
+                        noise:
+                          description: Noise, as a share of each base matrix's root mean square.
+                          type: number
+                          minimum: 0
                     generation:
                       description: Generation of the vector.
                       type: integer
@@ -176,72 +202,35 @@ spec:
                   type: string
                   pattern: ^[a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?$
               body:
-                description: Digest that identifies the merged backbone. Versions with the same body differ only
-                  in the head.
+                description: The merge's key in the store's record of all merges.
                 type: string
                 default: ''
-              visits:
-                description: Feature statistics from which the head is fitted, sorted by hospital.
-                type: array
-                default: []
-                items:
-                  type: object
-                  required:
-                  - hospital
-                  - digest
-                  properties:
-                    hospital:
-                      description: Hospital that uploaded the feature statistics.
-                      type: string
-                      pattern: ^[a-z0-9]([a-z0-9.-]{0,61}[a-z0-9])?$
-                    digest:
-                      description: Digest of the feature statistics.
-                      type: string
-                      pattern: ^sha256:[0-9a-f]{64}$
-                x-kubernetes-list-type: map
-                x-kubernetes-list-map-keys:
-                - hospital
               guests:
-                description: Differentially private feature statistics of guests (DP-only participants).
+                description: 'Deprecated: uploads other than vectors, in versions up to 0.22.0.'
                 type: array
                 default: []
                 items:
+                  description: An upload of a kind that only stored versions contain. Its withdrawal still revokes
+                    them.
                   type: object
                   required:
                   - hospital
                   - digest
                   properties:
                     hospital:
-                      description: Hospital that uploaded the feature statistics.
+                      description: Hospital that sent it.
                       type: string
                       pattern: ^[a-z0-9]([a-z0-9.-]{0,61}[a-z0-9])?$
                     digest:
-                      description: Digest of the feature statistics.
+                      description: Digest of the upload.
                       type: string
                       pattern: ^sha256:[0-9a-f]{64}$
-                    held:
-                      description: True if the statistics are inherited from a model that this version builds on.
-                      type: boolean
-                      default: false
                 x-kubernetes-list-type: map
                 x-kubernetes-list-map-keys:
                 - digest
               inputsHash:
                 description: SHA-256 of all inputs of the version.
                 type: string
-              classCounts:
-                description: Training images per class, by hospital, as reported with the vectors. Multi-label models
-                  only.
-                type: object
-                additionalProperties:
-                  type: array
-                  items:
-                    type: integer
-              rareClasses:
-                description: Indices of the classes that no hospital had enough images to train on.
-                type: array
-                items:
-                  type: integer
             x-kubernetes-validations:
             - rule: self == oldSelf
               message: the spec of a ModelVersion cannot change; change its MergePolicy, which makes a new version
@@ -268,37 +257,12 @@ spec:
               message:
                 description: Human-readable details about the phase.
                 type: string
-              head:
-                description: How the classification head was obtained.
-                type: object
-                required:
-                - kind
-                properties:
-                  kind:
-                    description: 'merged: merged from the hospitals'' heads. site: fitted on the aggregator''s reference
-                      set. hospitals: fitted on the hospitals'' feature statistics.'
-                    type: string
-                    enum:
-                    - merged
-                    - site
-                    - hospitals
-                  hospitals:
-                    description: Each hospital's share of the pooled feature statistics. The reference set has the
-                      share that hospitals and guests leave.
-                    type: object
-                    additionalProperties:
-                      type: number
-                  guests:
-                    description: Each guest's share of the pooled feature statistics.
-                    type: object
-                    additionalProperties:
-                      type: number
-                  images:
-                    description: Images behind the hospitals' feature statistics, excluding guests.
-                    type: integer
-                  note:
-                    description: Human-readable remarks, such as which statistics were excluded.
-                    type: string
+              last:
+                description: True for the last model of an update, which hospitals evaluate.
+                type: boolean
+              interim:
+                description: True while its update is still running.
+                type: boolean
               evaluation:
                 description: Scores on held-out images.
                 type: object
@@ -447,6 +411,13 @@ spec:
                 x-kubernetes-list-type: map
                 x-kubernetes-list-map-keys:
                 - type
+              head:
+                description: 'Deprecated: tells whether a version of 0.22.0 or older is a last model.'
+                type: object
+                properties:
+                  kind:
+                    description: Deprecated.
+                    type: string
         x-kubernetes-validations:
         - rule: oldSelf.?status.?phase.orValue('') != 'Revoked' || self.?status.?phase.orValue('') == 'Revoked'
           message: 'a Revoked version stays Revoked: it contains a vector whose consent was withdrawn'
