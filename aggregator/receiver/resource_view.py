@@ -226,16 +226,23 @@ class ResourceView(ResourceReader):
 
     def _rebuild(self) -> None:
         """Overlay the view with the inbox's vectors and with all withdrawals."""
-        now = utc_now()
         self._withdrawals_mtime_ns = self._inbox.withdrawals_mtime_ns()
         vectors = self._inbox_vectors | {vector.name: vector for vector in self._view.vectors}
-        withdrawals = effective_withdrawals(self._inbox.withdrawn(), vectors.values(), self._view.versions)
-        self._vectors = {
-            name: mark_withdrawn(vector, now) if vector.spec.artifact.digest in withdrawals else vector
-            for name, vector in vectors.items()
-        }
-        revoked = {version.name: version for version in revoke_affected(withdrawals, self._view.versions, now)}
-        self._versions = [revoked.get(version.name, version) for version in self._view.versions]
+        view = with_withdrawals(self._view.model_copy(update={"vectors": tuple(vectors.values())}), self._inbox)
+        self._vectors = {vector.name: vector for vector in view.vectors}
+        self._versions = list(view.versions)
+
+
+def with_withdrawals(view: View, inbox: Inbox) -> View:
+    """Return a view with the effect of the store's withdrawals, which the reconciler may not have seen yet."""
+    now = utc_now()
+    withdrawals = effective_withdrawals(inbox.withdrawn(), view.vectors, view.versions)
+    vectors = tuple(
+        mark_withdrawn(vector, now) if vector.spec.artifact.digest in withdrawals else vector for vector in view.vectors
+    )
+    revoked = {version.name: version for version in revoke_affected(withdrawals, view.versions, now)}
+    versions = tuple(revoked.get(version.name, version) for version in view.versions)
+    return view.model_copy(update={"vectors": vectors, "versions": versions})
 
 
 def _build_withdrawal(

@@ -10,18 +10,16 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from copy import deepcopy
-from dataclasses import replace
 from pathlib import Path
 
 import grpc
 from google.protobuf.descriptor import MethodDescriptor
 
 from aggregator.control.planning.erasures import needed_vectors
-from aggregator.control.planning.policy_state import PolicyState
-from aggregator.control.planning.trainings import TrainingRequest
+from aggregator.control.planning.vector_index import VectorIndex
 from aggregator.control.status.policy_status import build_deny_list_condition
 from aggregator.receiver.access_log import LastSeen
 from aggregator.receiver.auth import Call, CallGate, GatedHandler, Handler, read_only_error
@@ -30,28 +28,27 @@ from aggregator.receiver.metrics import Metrics
 from aggregator.receiver.notices import notices_for
 from aggregator.receiver.offline import BundleProcessor
 from aggregator.receiver.polls import (
-    answer_poll,
-    next_update,
+    PolicyView,
+    is_from_agent,
     status_after_evaluation,
+    status_after_poll,
     status_after_withdrawal,
-    version_to_offer,
 )
 from aggregator.receiver.resource_view import ResourceView
 from aggregator.receiver.tls_credentials import ReloadingCredentials
-from aggregator.receiver.training_requests import RetrainingCoordinator, to_message
+from aggregator.receiver.training_requests import TrainingRequests
 from aggregator.receiver.upload_stream import SHA256_PATTERN
 from aggregator.receiver.uploads import Uploads, parse_announcement
 from aggregator.resources.common import ConditionChanges, utc_now
 from aggregator.resources.policy import MergePolicy
-from aggregator.resources.vector import DataVector, last_sequence
-from aggregator.resources.version import ModelVersion, Phase, newest_ready, newest_served
+from aggregator.resources.vector import DataVector
+from aggregator.resources.version import ModelVersion, Phase, newest_ready, newest_served, versions_to_evaluate
 from aggregator.settings import Limits, ReceiverSettings
 from aggregator.store.files import Store, find_bases
 from aggregator.store.inbox import VIEW_FILE
-from aggregator.store.marks import read_marks
 from aggregator.store.restore_hold import RestoreHold, describe_hold, mark_hospitals, predates_restore, record_replay
 from aggregator.store.result_withdrawals import ResultWithdrawals
-from aggregator.store.updates import AgentStatus, UpdateRecords
+from aggregator.store.updates import AgentStatus, read_agents, save_agent
 from datavector.artifacts.base_model import DIGEST_PATTERN, DISTRIBUTED_FILES, BaseModelFolder
 from datavector.errors import (
     BaseModelError,
@@ -86,6 +83,7 @@ from datavector.wire.v1.exchange_pb2 import (
     DescribeRequest,
     FetchRequest,
     FileInfo,
+    LostModel,
     Needed,
     PolicyInfo,
     SentVector,
@@ -138,8 +136,7 @@ class Receiver:
         self._bases: dict[str, BaseModelFolder] = {}  # by digest
         self._uploads = Uploads(store, self.resources, self.metrics, wake, settings.limits)
         self._evaluations = Evaluations(store, self.resources, self.metrics, wake)
-        self._retraining = RetrainingCoordinator()
-        self._policy_states: dict[str, PolicyState] = {}
+        self._trainings = TrainingRequests()
         self._reported_condition: ConditionChanges = {}  # `deny_list_condition` at the last call of `wake`
         self._server: grpc.aio.Server | None = None
         self._background_tasks: list[asyncio.Task[None]] = []
@@ -261,9 +258,9 @@ class Receiver:
     async def _describe(self, _: DescribeRequest, call: Call) -> DescribeReply:
         policies = []
         for policy in self.resources.policies():
-            base = await self._policy_base(policy)
-            ready = newest_ready(self._policy_versions(policy.name))
-            state = await self._policy_state(policy.name) if call.hospital else None
+            view = await self._policy_view(policy)
+            base = view.base
+            ready = newest_ready(view.versions)
             policies.append(
                 PolicyInfo(
                     name=policy.name,
@@ -271,9 +268,9 @@ class Receiver:
                     base_files=await _describe_files(_base_files(base)) if base else (),
                     waiting_for=policy.status.waiting_for,
                     ready_version=ready.name if ready else "",
-                    last_sequence=last_sequence(self.resources.vectors(), call.hospital, base.digest) if base else 0,
-                    next_update=next_update(call.hospital, state, utc_now()) if state else None,
-                    last_vector=_describe_last_vector(call.hospital, state) if state else None,
+                    last_sequence=view.last_sequence(call.hospital),
+                    next_update=view.next_update(call.hospital, utc_now()) if call.hospital else None,
+                    last_vector=_describe_last_vector(call.hospital, view),
                 )
             )
         return DescribeReply(hospital=call.hospital, policies=policies)
@@ -396,7 +393,14 @@ class Receiver:
     async def _check_announcement(self, info: VectorInfo, hospital: str) -> DataVector:
         """Check the metadata that an agent sends before a vector's bytes, and return the vector's resource."""
         policy_bases = [await self._policy_base(policy) for policy in self.resources.policies()]
-        accepted_bases = [base for base in policy_bases if base]
+        for base in policy_bases:
+            if base and base.digest == info.base_digest and base.is_retired:
+                raise BaseModelError(
+                    f"the base model {base.name} is retired, because DataVector before 0.23.0 made it: its releases "
+                    "are still served, but no vector is accepted",
+                    remedy="the coordinator runs `datavector base upgrade`, and moves the policy to the successor",
+                )
+        accepted_bases = [base for base in policy_bases if base and not base.is_retired]
         base = next((base for base in accepted_bases if base.digest == info.base_digest), None)
         if base is None:
             names = ", ".join(f"{base.name} ({base.digest})" for base in accepted_bases) or "none yet"
@@ -431,13 +435,26 @@ class Receiver:
                 )
         vectors, versions = self._uploads.withdraw(call.hospital, request)
         results = self._evaluations.withdraw(call.hospital, request)
+        lost_models = list(self._lost_models(call.hospital, versions)) if request.preview else []
         if not request.preview:
             await self._stop_waiting_for(call.hospital, request)
             if request.only_sent:
                 self._record_replay(call, request)
             self._wake()
             call.add_log_fields(vectors=vectors, revoked=versions, reason=request.reason)
-        return WithdrawReply(vectors=vectors, revoked_versions=versions, results=results, withdraws_results=True)
+        return WithdrawReply(
+            vectors=vectors, revoked_versions=versions, results=results, withdraws_results=True, lost_models=lost_models
+        )
+
+    def _lost_models(self, hospital: str, revoked: Collection[str]) -> Iterator[LostModel]:
+        """Yield each policy that serves a model now, and would serve none without the `revoked` versions."""
+        for policy in self.resources.policies():
+            versions = self._policy_versions(policy.name)
+            remaining = (version for version in versions if version.name not in revoked)
+            if newest_served(versions) and not newest_served(remaining):
+                cohort_size = policy.status.cohort_size
+                willing = set(policy.status.top_up_hospitals) - {hospital}
+                yield LostModel(policy=policy.name, cohort_size=cohort_size, lacks_top_ups=len(willing) < cohort_size)
 
     def _record_replay(self, call: Call, request: WithdrawRequest) -> None:
         answered = {*request.base_digests, *(sent.base_digest for sent in request.sent)}
@@ -454,7 +471,7 @@ class Receiver:
         """Tell the planner of a withdrawal, which no vector shows if the hospital only evaluates."""
         for policy in self.resources.policies():
             with suppress(DataVectorError, OSError):  # nothing may keep a withdrawal from being confirmed
-                status = UpdateRecords(self.store, policy.name).agents().get(hospital)
+                status = read_agents(self.store, policy.name).get(hospital)
                 base = await self._policy_base(policy)
                 if not (status and base and request.base_digest in ("", base.digest)):
                     continue
@@ -475,11 +492,6 @@ class Receiver:
     async def _poll(self, request: PollRequest, call: Call) -> PollResponse:
         """Answer an agent's poll: revocations, withdrawals, a retraining request, and a version to evaluate."""
         hospital = call.hospital
-        # `held` names the caller's releases, and `only_looks` means that it will not retrain. The command
-        # `release fetch` always sets both, and its poll says nothing about the hospital's agent.
-        may_be_release_fetch = request.only_looks and bool(request.held)
-        is_agent = bool(hospital) and (request.repeats_withdrawals or not may_be_release_fetch)
-
         reply = PollResponse(
             poll_seconds=max(round(self.settings.limits.poll_seconds), 1),
             revoked=self.resources.revoked_among(request.held),
@@ -491,7 +503,7 @@ class Receiver:
         with_work = deepcopy(reply)
         try:
             if hospital:
-                await self._offer_work(with_work, call, request, is_agent=is_agent)
+                await self._offer_work(with_work, call, request)
                 with_work.needed.CopyFrom(self._needed_vectors(hospital))
         except Exception as error:
             if not reply.revoked or isinstance(error, TryAgain):
@@ -504,44 +516,52 @@ class Receiver:
         """List a hospital's vectors that are still in use under any policy."""
         needed: set[tuple[str, str]] = set()
         for policy in self.resources.policies():
-            agents = UpdateRecords(self.store, policy.name).agents()
+            agents = read_agents(self.store, policy.name)
             needed.update(needed_vectors(hospital, policy, self._policy_versions(policy.name), agents, utc_now()))
         return Needed(vectors=[SentVector(base_digest=base, sha256=sha256) for base, sha256 in sorted(needed)])
 
-    async def _offer_work(self, reply: PollResponse, call: Call, request: PollRequest, *, is_agent: bool) -> None:
+    async def _offer_work(self, reply: PollResponse, call: Call, request: PollRequest) -> None:
         """Add to `reply` what a hospital is asked to train and to evaluate."""
         hospital = call.hospital
         try:
-            policy_name = request.policy or self._default_policy_name()
+            policy = self.resources.by_name(MergePolicy).get(request.policy or self._default_policy_name())
         except NotFound:  # revocations are reported even without a default policy
             return
-        state = await self._policy_state(policy_name)
-        if state:
-            reply.notices.extend(notices_for(hospital, state, self.store))
-            reply.alone = hospital in state.policy.status.alone  # its vector waits for a cohort
-            reply.next_update.CopyFrom(next_update(hospital, state, utc_now()))
-            if request.HasField("limits"):
-                self._evaluations.note_settings(hospital, request.limits.digest)
-            if is_agent and hospital not in self.resources.departed_hospitals():  # those only stand by
-                answer = answer_poll(hospital, request, state, self._retraining, utc_now())
-                self._save_agent(policy_name, hospital, answer.status)
-                if answer.training:
-                    await self._offer_training(reply, hospital, answer.training, state)
-            await self._offer_evaluation(reply, hospital, state, request.corrected)
+        if policy is None:
+            return
+        view = await self._policy_view(policy)
+        reply.notices.extend(notices_for(hospital, view, self.store))
+        reply.alone = view.awaits_cohort(hospital)
+        reply.next_update.CopyFrom(view.next_update(hospital, utc_now()))
+        if request.HasField("limits"):
+            self._evaluations.note_settings(hospital, request.limits.digest)
+        if is_from_agent(request) and hospital not in self.resources.departed_hospitals():  # those only stand by
+            if call.written_at != 0:  # otherwise the aggregator has made the poll up: see `offline.DEFAULT_QUERIES`
+                status = read_agents(self.store, policy.name).get(hospital, AgentStatus())
+                self._save_agent(policy.name, hospital, status_after_poll(status, request, view))
+            if not request.only_looks:
+                await self._offer_training(reply, hospital, view)
+        await self._offer_evaluation(reply, hospital, view, request.corrected)
 
     def _save_agent(self, policy_name: str, hospital: str, status: AgentStatus) -> None:
         with suppress(DataVectorError, OSError):  # on a full disk, the agent must still learn of revocations
-            if UpdateRecords(self.store, policy_name).save_agent(hospital, status):
+            if save_agent(self.store, policy_name, hospital, status):
                 self._wake()
 
     async def _offer_evaluation(
-        self, reply: PollResponse, hospital: str, state: PolicyState, corrected: Collection[str]
+        self, reply: PollResponse, hospital: str, view: PolicyView, corrected: Collection[str]
     ) -> None:
-        """Add to `reply` the version that the hospital has yet to evaluate, if there is one."""
-        evaluations = self._evaluations
-        version = version_to_offer(state, lambda version: evaluations.is_due(hospital, version, corrected))
-        if version is None or not await self._offer_weights(reply, version):
+        """Add to `reply` the last model of an update, if the hospital has yet to evaluate it."""
+        candidates = versions_to_evaluate(view.versions)
+        version = next(
+            (version for version in candidates if self._evaluations.is_due(hospital, version, corrected)), None
+        )
+        weights = await self._describe_weights(version, self.store.weights(version.name)) if version else None
+        if version is None or weights is None:
             return
+        reply.version = version.name
+        reply.base_digest = version.spec.base_model_ref
+        reply.weights.CopyFrom(weights)
         reply.generation = version.spec.generation
         reply.untrained.extend((self.store.report(version.name) or {}).get("untrained", ()))
         detector, block = self.store.load_ood_detector(version.name)
@@ -550,16 +570,6 @@ class Receiver:
             reply.block_detector.block = block
         else:
             reply.familiar = detector
-
-    async def _offer_weights(self, reply: PollResponse, version: ModelVersion) -> bool:
-        """Add a version and its weights file to `reply`. Return False if there is none to give out."""
-        weights = await self._describe_weights(version, self.store.weights(version.name))
-        if weights is None:
-            return False
-        reply.version = version.name
-        reply.base_digest = version.spec.base_model_ref
-        reply.weights.CopyFrom(weights)
-        return True
 
     async def _describe_weights(self, version: ModelVersion, path: Path) -> FileInfo | None:
         """Describe one of a version's weights files. Return None if it is missing, or withheld after a restore.
@@ -576,43 +586,30 @@ class Receiver:
             raise TryAgain(f"{version.name!r} has just been superseded or revoked", remedy="try again")
         return None
 
-    async def _policy_state(self, policy_name: str) -> PolicyState | None:
-        """Return what decides a policy's training plan; None if there is no such policy."""
-        policy = self.resources.by_name(MergePolicy).get(policy_name)
-        if policy is None:
-            return None
+    async def _policy_view(self, policy: MergePolicy) -> PolicyView:
         base = await self._policy_base(policy)
         vectors = [vector for vector in self.resources.vectors() if base and vector.spec.base_model_ref == base.digest]
-        state = PolicyState.from_resources(
-            policy, base, vectors, self.resources.versions(), self.store.released_vectors()
-        )
-        records = UpdateRecords(self.store, policy_name)
-        state = replace(state, update=records.update(), agents=records.agents(), marks=read_marks(self.store))
-        if state != self._policy_states.get(policy_name):  # an unchanged state keeps its cached properties
-            self._policy_states[policy_name] = state
-        return self._policy_states[policy_name]
+        return PolicyView(policy, base, vectors, self._policy_versions(policy.name))
 
-    async def _offer_training(
-        self, reply: PollResponse, hospital: str, request: TrainingRequest, state: PolicyState
-    ) -> None:
+    async def _offer_training(self, reply: PollResponse, hospital: str, view: PolicyView) -> None:
         """Add to `reply` a request to retrain from a merged model (`network`) or from the base model (`anew`)."""
-        message = to_message(request, hospital, state)
-        if start_version := request.start_version:
-            weights = await self._describe_weights(start_version, self.store.start_weights(start_version.name))
-            if weights is None:
-                return
-            message.weights.CopyFrom(weights)
-        start = message.version or f"the base model of {state.policy.name}"
-        logger.debug("asking %s to train generation %d from %s", hospital, request.generation, start)
-        (reply.network if request.start_version else reply.anew).CopyFrom(message)
+        training = self._trainings.choose(hospital, view, utc_now())
+        if training is None:
+            return
+        message, start_version = training
+        if start_version is None:
+            reply.anew.CopyFrom(message)
+        elif weights := await self._describe_weights(start_version, self.store.start_weights(start_version.name)):
+            reply.network.CopyFrom(message)
+            reply.network.weights.CopyFrom(weights)
 
     async def _submit_evaluation(self, report: EvaluationReport, call: Call) -> EvaluationReceipt:
         version = self._require_ready(report.version)
         base = await self._require_base(version.spec.base_model_ref)
         receipt = self._evaluations.complete(call.hospital, version, base, report)
         policy_name = version.spec.policy_ref
-        status = UpdateRecords(self.store, policy_name).agents().get(call.hospital)
-        if status and version is newest_ready(self._policy_versions(policy_name)):
+        status = read_agents(self.store, policy_name).get(call.hospital)
+        if status and version in versions_to_evaluate(self._policy_versions(policy_name))[:1]:
             self._save_agent(policy_name, call.hospital, status_after_evaluation(status, version.name, report.refusal))
         call.add_log_fields(version=version.name, base=base.digest, refusal=report.refusal)
         # `said` is the reply text. The log field and the protobuf field are public, and cannot be renamed.
@@ -696,9 +693,9 @@ async def _read_upload_header(call: Call) -> UploadOpen:
     return message.open
 
 
-def _describe_last_vector(hospital: str, state: PolicyState) -> VectorInfo | None:
+def _describe_last_vector(hospital: str, view: PolicyView) -> VectorInfo | None:
     """Describe a hospital's newest first vector, unless it is withdrawn or quarantined."""
-    for vector in state.admission.vectors.eligible:
+    for vector in VectorIndex(view.vectors).eligible:
         spec = vector.spec
         if spec.hospital == hospital and not spec.start:
             return VectorInfo(

@@ -1,97 +1,77 @@
-"""Passes the requests of a policy's training plan on to the hospitals that connect, and recruits them for top-ups.
+"""Passes the training that a step asks for on to the hospitals that connect.
 
-Only as many hospitals are asked for a top-up as the cohort needs, in the order in which they connect. Among agents that
-are online together, the one that has trained least is asked.
+The planner names the hospitals that must train, and candidates for top-ups. Of these, the first that connect are
+asked, and only as many as the cohort needs.
 
-Tests: tests/aggregator/control/planning/test_timing.py, tests/aggregator/receiver/test_generations.py.
+Tests: tests/aggregator/receiver/test_polls.py.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Mapping
 from datetime import datetime, timedelta
 from typing import NamedTuple
 
-from aggregator.control.planning.policy_state import PolicyState
-from aggregator.control.planning.trainings import OpenCohort, TrainingRequest
-from aggregator.resources.vector import last_sequence
+from aggregator.receiver.polls import PolicyView
+from aggregator.resources.update import TrainingRequest
+from aggregator.resources.version import ModelVersion, Phase
 from datavector.wire.poll_reply import start_label
 from datavector.wire.v1.exchange_pb2 import Network
 
-RESPONSE_TIMEOUT = timedelta(hours=1)  # a cohort counts on a requested vector for this long, and then asks for another
-ONLINE_PERIOD = timedelta(minutes=3)  # an agent that has polled within this time is expected to poll again
+RESPONSE_TIMEOUT = timedelta(hours=1)  # a cohort counts on a top-up for this long, and then asks another hospital
 
 
-class _Poll(NamedTuple):
-    """A hospital's latest poll.
+class _TopUp(NamedTuple):
+    """A top-up that a hospital was asked for, by the update's number and the hospital's last sequence."""
 
-    Attributes:
-        sequence: The highest sequence number of its vectors at that time.
-        generation: Of the vector that it was asked for; None if it was asked for none.
-        is_reliable: False once it has polled again without delivering. An agent does not poll while it trains, so it
-            has postponed the request.
-    """
-
-    at: datetime
+    update: int
     sequence: int
-    generation: int | None
-    is_reliable: bool
+    expected_until: datetime
 
 
-class RetrainingCoordinator:
-    """Issues training requests, and tracks in memory which hospitals are working on one."""
+class TrainingRequests:
+    """Chooses a polling hospital's training, and remembers until a restart who was asked for a top-up."""
 
     def __init__(self) -> None:
-        self._polls: defaultdict[str, dict[str, _Poll]] = defaultdict(dict)  # by policy, then by hospital
+        self._top_ups: dict[tuple[str, str], _TopUp] = {}  # by policy and hospital
 
-    def request_for(self, hospital: str, state: PolicyState, now: datetime) -> TrainingRequest | None:
-        """Return the training that a polling hospital should run now, if any."""
-        polls = self._polls[state.policy.name]
-        sequences = {vector.spec.hospital: vector.spec.sequence for vector in state.admission.vectors.oldest_first}
-        request = state.training_plan.requests(now).get(hospital)
-        cohort = state.training_plan.open_cohort(now)
-        if cohort:
-            # A top-up goes before a training of a later generation, whose parent model it will change.
-            is_free = request is None or request.generation > cohort.request.generation
-            if is_free and _is_recruited(hospital, cohort, polls, sequences, now):
-                request = cohort.request
+    def choose(self, hospital: str, view: PolicyView, now: datetime) -> tuple[Network, ModelVersion | None] | None:
+        """Return the request for a hospital, without the weights' description, and the version to start from."""
+        update, request = view.policy.status.update, view.policy.status.training
+        if not (update and request and view.base and view.base.digest == update.base_model_ref):
+            return None
+        ready = {version.name: version for version in view.versions if version.status.phase is Phase.READY}
+        if request.start and request.start not in ready:  # a withdrawal that the planner has yet to see
+            return None
+        sequence = view.last_sequence(hospital)
+        is_asked = request.hospitals.get(hospital) == sequence
+        if not is_asked and request.candidates.get(hospital) == sequence:
+            is_asked = self._recruit(hospital, update.number, request, view, now)
+        if not is_asked:
+            return None
+        message = Network(generation=request.generation, last_sequence=sequence)
+        if not request.start:
+            return message, None
+        from_start = (vector.spec for vector in view.vectors if vector.spec.start == request.start)
+        replaced_sequence = max((spec.sequence for spec in from_start if spec.hospital == hospital), default=0)
+        message.version = start_label(request.start, replaced_sequence)
+        return message, ready[request.start]
 
-        sequence = sequences.get(hospital, 0)
-        # A hospital that was asked, and polls again without a new vector, is not counted on until it delivers one.
-        previous = polls.get(hospital)
-        is_reliable = True
-        if previous and previous.sequence == sequence:
-            is_reliable = previous.is_reliable and previous.generation is None
-        polls[hospital] = _Poll(now, sequence, request.generation if request else None, is_reliable)
-        return request
+    def _recruit(self, hospital: str, update: int, request: TrainingRequest, view: PolicyView, now: datetime) -> bool:
+        """Return whether the cohort needs this candidate, besides those that have delivered or are training."""
 
+        def asked(name: str) -> _TopUp | None:
+            top_up = self._top_ups.get((view.policy.name, name))
+            return top_up if top_up and (top_up.update, top_up.sequence) == (update, request.candidates[name]) else None
 
-def _is_recruited(
-    hospital: str, cohort: OpenCohort, polls: Mapping[str, _Poll], sequences: Mapping[str, int], now: datetime
-) -> bool:
-    """Whether a cohort needs this hospital, besides those that are training for it or are about to be asked."""
-    if hospital not in cohort.candidates:
-        return False
-    expected_vectors = 0
-    for other in (cohort.candidates - {hospital}) & polls.keys():
-        poll = polls[other]
-        if not poll.is_reliable or poll.sequence != sequences[other]:
-            continue
-        if poll.generation is None:
-            expected_vectors += now - poll.at < ONLINE_PERIOD and poll.sequence < sequences[hospital]
-        else:
-            expected_vectors += now - poll.at < RESPONSE_TIMEOUT and poll.generation == cohort.request.generation
-    return expected_vectors < cohort.missing
+        def is_counted_on(name: str) -> bool:
+            top_up = asked(name)
+            has_delivered = view.last_sequence(name) != request.candidates[name]
+            return has_delivered or (top_up is not None and now < top_up.expected_until)
 
-
-def to_message(request: TrainingRequest, hospital: str, state: PolicyState) -> Network:
-    """Return a request as the protocol has it, without the description of the weights."""
-    assert state.base  # noqa: S101  otherwise there are no requests
-    message = Network(
-        generation=request.generation, last_sequence=last_sequence(state.vectors, hospital, state.base.digest)
-    )
-    if request.start_version:
-        replaced_sequence = state.training_plan.replaced_sequence(hospital, request.generation)
-        message.version = start_label(request.start_version.name, replaced_sequence)
-    return message
+        is_needed = sum(is_counted_on(name) for name in request.candidates if name != hospital) < request.top_ups
+        # An agent does not poll while it trains. One that polls again has postponed the top-up.
+        has_postponed = asked(hospital) is not None
+        if is_needed or has_postponed:
+            expected_until = now if has_postponed else now + RESPONSE_TIMEOUT
+            self._top_ups[view.policy.name, hospital] = _TopUp(update, request.candidates[hospital], expected_until)
+        return is_needed

@@ -17,6 +17,7 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+import math
 import shutil
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -37,7 +38,7 @@ from aggregator.receiver.upload_stream import (
     interrupted_error,
 )
 from aggregator.resources.common import Artifact, Metadata, utc_now
-from aggregator.resources.vector import MAX_SAMPLE_COUNT, DataVector, VectorSpec, VectorStatus, last_sequence
+from aggregator.resources.vector import MAX_SAMPLE_COUNT, DataVector, Training, VectorSpec, VectorStatus, last_sequence
 from aggregator.resources.version import ModelVersion
 from aggregator.settings import Limits
 from aggregator.store.files import PARTIAL_FILE, PENDING_RECORD_FILE, Store
@@ -66,6 +67,7 @@ from datavector.wire.v1.exchange_pb2 import BeginUploadReply, VectorInfo, Withdr
 logger = logging.getLogger(__name__)
 
 MAX_SEQUENCE = 2**31
+MAX_STEPS = 10**9
 MAX_VECTORS_PER_DAY = 100  # per hospital, because every vector's resource is retained for weeks
 
 
@@ -102,8 +104,29 @@ def parse_announcement(
             start=start_version.name if start_version else None,
             generation=info.generation,
             top_up_of=info.top_up_of if info.erases_through < info.top_up_of < info.sequence else None,
+            training=_parse_training(info, base),
         ),
     )
+
+
+def _parse_training(info: VectorInfo, base: BaseModelFolder) -> Training | None:
+    """Return what the hospital used. Its noise must be the recipe's, whose energy the merge subtracts."""
+    used = info.training
+    if used.noise != base.recipe.noise:
+        raise ProtocolError(
+            f"the vector has {100 * used.noise:g}% of noise, but the recipe of {base.name} has "
+            f"{100 * base.recipe.noise:g}%",
+            remedy="upgrade the agent to the aggregator's version, and train again",
+        )
+    if not info.HasField("training"):
+        return None
+    if not (max(used.epochs, used.steps) <= MAX_STEPS and 0 <= used.learning_rate < math.inf):
+        raise ProtocolError(
+            f"invalid announcement of a training: {used.epochs} epochs, {used.steps} steps, "
+            f"learning rate {used.learning_rate:g}",
+            remedy="announce what the training has used",
+        )
+    return Training(epochs=used.epochs, steps=used.steps, learning_rate=used.learning_rate, noise=used.noise)
 
 
 def _is_valid_announcement(info: VectorInfo, base: BaseModelFolder, start_version: ModelVersion | None) -> bool:

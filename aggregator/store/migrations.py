@@ -16,62 +16,26 @@ import logging
 import shutil
 from contextlib import closing, suppress
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TypeVar
 
-from aggregator.resources.common import UNIX_EPOCH, Resource, utc_now
+from aggregator.resources.common import Resource, utc_now
 from aggregator.resources.policy import MergePolicy
+from aggregator.resources.stored import decode
 from aggregator.resources.vector import DataVector
-from aggregator.resources.version import TERMINAL_PHASES, ModelVersion, Phase
+from aggregator.resources.version import ModelVersion
 from aggregator.store.backup_layout import REGISTRY_FILE
 from aggregator.store.disk_reserve import release_reserve_if_full
 from aggregator.store.files import OBSOLETE_FOLDERS, Store
 from aggregator.store.inbox import VIEW_FILE, Inbox, View, Withdrawal
 from datavector.errors import TryAgain, UsageError
-from datavector.utils.fs import fsync
+from datavector.utils.fs import fsync, write_json
+from datavector.wire.causes import Cause
 
 logger = logging.getLogger(__name__)
 
 ResourceT = TypeVar("ResourceT", bound=Resource)
 
 KINDS: dict[str, type[Resource]] = {kind.kind_name: kind for kind in (MergePolicy, DataVector, ModelVersion)}
-# Up to 0.13.0, the API server stored this default as `job.resources` of every MergePolicy.
-STORED_JOB_DEFAULT = {
-    "requests": {"cpu": "500m", "memory": "1Gi", "ephemeral-storage": "256Mi"},
-    "limits": {"memory": "4Gi"},
-}
-
-
-def decode(kind: type[ResourceT], content: dict[str, Any]) -> ResourceT:
-    """Parse a resource that any DataVector has stored. Fields that this one lacks are dropped.
-
-    Raises:
-        pydantic.ValidationError: A field has an invalid value.
-    """
-    spec = dict(content.get("spec", {}))
-    if kind is DataVector and spec.get("released"):  # the former name of `accepted`
-        spec["accepted"] = True
-    if kind is MergePolicy and spec.get("job", {}).get("resources") == STORED_JOB_DEFAULT:
-        spec["job"] = {**spec["job"], "resources": None}
-    if kind is ModelVersion and not spec.get("body"):  # only the first release (commit 609bb02) wrote none
-        spec["body"] = spec.get("inputsHash")
-        content = {**content, "status": _upgrade_first_status(content.get("status", {}))}
-    return kind.parse({**content, "spec": spec}, unknown="ignore")
-
-
-def _upgrade_first_status(stored: dict[str, Any]) -> dict[str, Any]:
-    """Convert the status of a ModelVersion of the first release.
-
-    Its release stays unchanged, and hospitals are not asked to evaluate it. An unfinished version is superseded by the
-    version that the current code builds from the same vectors.
-    """
-    phase = Phase.FAILED if stored.get("phase") == "Rejected" else stored.get("phase")
-    if phase not in (Phase.READY, *TERMINAL_PHASES):
-        message = "started by an older DataVector"
-        stuck = {"type": "Ready", "status": "False", "reason": "OlderVersion", "message": message}
-        return {"message": message, "conditions": [{**stuck, "lastTransitionTime": UNIX_EPOCH}]}
-    status: dict[str, Any] = {key: stored[key] for key in ("message", "weightsSha256", "readyAt") if key in stored}
-    conditions = [condition for condition in stored.get("conditions", ()) if condition["type"] in ("Ready", "Revoked")]
-    return {**status, "phase": phase, "conditions": conditions}
 
 
 def migrate(store: Store) -> None:
@@ -82,12 +46,25 @@ def migrate(store: Store) -> None:
     _migrate_registry(store.root / REGISTRY_FILE)
     _migrate_view(store.root)
     _migrate_queued_vectors(store.root)
-    _erase_statistics(store.root)
+    _migrate_guests(store.root)
+    _erase_obsolete_files(store.root)
     store.mark_migrated()
     logger.info("%s is migrated to the current format; an older DataVector now refuses it", store.root)
 
 
-def _erase_statistics(root: Path) -> None:
+def _migrate_guests(root: Path) -> None:
+    """Record that former guests decline all work, so that no step waits for one that has not connected since."""
+    refusals = dict.fromkeys(("trainingRefusal", "evaluationRefusal"), Cause.NOT_REJOINED.value)
+    for path in root.glob("agents/*.json"):
+        with suppress(ValueError, KeyError, TypeError, AttributeError):  # a damaged file fills again as agents poll
+            content = json.loads(path.read_bytes())
+            for agent in content["hospitals"].values():
+                if agent.pop("isGuest", False):
+                    agent.update(refusals)
+            write_json(path, content, mode=0o600)
+
+
+def _erase_obsolete_files(root: Path) -> None:
     """Erase feature statistics and guests' sums. Versions still list their senders, so withdrawals revoke those."""
     for folder in [path for pattern in OBSOLETE_FOLDERS for path in root.glob(pattern)]:
         shutil.rmtree(folder)
