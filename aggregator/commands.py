@@ -17,6 +17,7 @@ from datavector.commands.groups import (
     base_app,
     parse_assignments,
 )
+from datavector.errors import UsageError
 from datavector.utils.console import print_line
 
 
@@ -30,11 +31,29 @@ def aggregator(config: ConfigOption = None, overrides: SetOption = None) -> None
 
 
 @app.command(rich_help_panel=AGGREGATOR_PANEL)
-def status(store: Annotated[Path, typer.Option(help="The aggregator's store.")]) -> None:
-    """Show hospitals by class and, without Kubernetes, the vectors, the versions and what each policy waits for."""
-    from aggregator.embedded.main import print_status
+def status(
+    store: Annotated[Path, typer.Option(help="The aggregator's store.")],
+    as_json: Annotated[bool, typer.Option("--json", help="Print the policies, vectors and versions as JSON.")] = False,
+    wait: Annotated[
+        bool,
+        typer.Option(
+            "--wait", help="Wait for the end of an update. Exit with 0 if its last model is served, and else with 1."
+        ),
+    ] = False,
+    after: Annotated[int, typer.Option(min=0, help="With --wait: ignore the updates up to this number.")] = 0,
+    policy: Annotated[str | None, typer.Option(help="With --wait: the policy, if there are several.")] = None,
+) -> None:
+    """Show the vectors, the versions, the hospitals by class, and what each policy is doing."""
+    from aggregator.embedded.status import print_json, print_status, wait_for_update
 
-    print_status(store)
+    if wait:
+        wait_for_update(store, policy, after, lambda sentence: typer.echo(sentence, err=as_json))
+    elif after or policy:
+        raise UsageError("--after and --policy only say what to wait for", remedy="add --wait, or leave them out")
+    if as_json:
+        print_json(store)
+    elif not wait:
+        print_status(store)
 
 
 @app.command(rich_help_panel=AGGREGATOR_PANEL)

@@ -204,15 +204,15 @@ groups:
       - alert: DataVectorPolicyStopped
         expr: >-
           max by (namespace, job, policy)
-          (last_over_time(datavector_policy_trouble{reason=~"InvalidMethod|BaseModelMissing"}[3m])) == 1
+          (last_over_time(datavector_policy_trouble{reason=~"InvalidMethod|BaseModelMissing|Retired"}[3m])) == 1
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: A policy is invalid as written.
+          summary: A policy cannot merge as it is written.
           description: >-
             The policy {{ $labels.policy }} in namespace {{ $labels.namespace }} merges nothing: its method is invalid,
-            or its base model is missing. The column WAITING-FOR of `kubectl -n {{ $labels.namespace }} get
-            mergepolicies` says what to do.
+            or its base model is missing or retired. `kubectl -n {{ $labels.namespace }} describe mergepolicy
+            {{ $labels.policy }}` says what to do.
           runbook: docs/troubleshooting.md#aggregator
       - alert: DataVectorConsentUnconfirmed
         expr: >-
@@ -261,9 +261,9 @@ groups:
           summary: A policy has lost its model.
           description: >-
             Clients of policy {{ $labels.policy }} in namespace {{ $labels.namespace }} had a model, and have had none
-            for 15 minutes: servers reject requests. Usually a withdrawal has left too few hospitals. The column
+            for 15 minutes: servers reject requests. After a withdrawal, a cohort must train again. The column
             WAITING-FOR of `kubectl -n {{ $labels.namespace }} get mergepolicies` shows which hospitals are needed:
-            ask these hospitals to run their agents, or lower trigger.minHospitals.
+            ask these hospitals to run their agents.
           runbook: docs/kubernetes.md#status
       - alert: DataVectorModelNotLoaded
         # Fewer servers have a policy's model than are running. A server has a confirmation time for each loaded model.
@@ -305,8 +305,8 @@ groups:
         annotations:
           summary: A new model has been held back for 3 days.
           description: >-
-            Clients of policy {{ $labels.policy }} in namespace {{ $labels.namespace }} do not get its newest model. The
-            column WAITING-FOR of `kubectl -n {{ $labels.namespace }} get mergepolicies` says which metric is missing,
+            Clients of policy {{ $labels.policy }} in namespace {{ $labels.namespace }} do not get its newest model. Its
+            condition Served (`kubectl -n {{ $labels.namespace }} describe modelversions`) says which metric is missing,
             or how many hospitals must still evaluate it. Ask them to run their agents, or approve the version as it is. A
             policy without spec.gate holds a version back until it has thresholds; otherwise check the gate's criteria.
           runbook: docs/aggregator.md#release-gate
@@ -382,21 +382,9 @@ groups:
           description: >-
             The update of policy {{ $labels.policy }} in namespace {{ $labels.namespace }} has been at one step
             for {{ $value | humanizeDuration }}. `kubectl -n {{ $labels.namespace }} describe
-            mergepolicy {{ $labels.policy }}` names the hospitals that it waits for: ask them to check their agents.
+            mergepolicy {{ $labels.policy }}` names the hospitals that it waits for, and those that decline: ask them to
+            check their agents. A step that lacks enough vectors goes on waiting after its deadline.
           runbook: docs/kubernetes.md#updates
-      - alert: DataVectorQueueOld
-        expr: max by (namespace, job, policy) (last_over_time(datavector_queue_age_seconds{}[3m])) > 7 * 86400
-        for: 1h
-        labels: {severity: warning}
-        annotations:
-          summary: A vector has waited for more than a week to be merged.
-          description: >-
-            The oldest vector of policy {{ $labels.policy }} in namespace {{ $labels.namespace }} has waited for
-            {{ $value | humanizeDuration }}. The column WAITING-FOR of `kubectl -n {{ $labels.namespace }} get
-            mergepolicies` gives the cause: too few hospitals (ask them, or lower trigger.minHospitals); too small a
-            cohort (another hospital must send a new vector: ask one whose agent is 0.4.0 or later and may retrain);
-            missing expectedMembers, for whom a first update waits ten days; a suspended policy; or a failure.
-          runbook: docs/kubernetes.md#status
 
       - alert: DataVectorBackupOld
         # The chart sets these hours: prometheusRule.backupHours.

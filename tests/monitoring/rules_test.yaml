@@ -250,7 +250,7 @@ tests:
         exp_samples:
           - labels: 'ALERTS{alertname="DataVectorVisitsRefused", alertstate="firing", severity="warning", job="datavector-receiver", namespace="dv"}'
             value: 1
-  - name: one refusal among hospitals that upload evaluations and statistics - does not fire VisitsRefused
+  - name: one refusal among hospitals that upload evaluations - does not fire VisitsRefused
     interval: 1m
     input_series:
       - series: 'datavector_receiver_visits_total{namespace="dv", job="datavector-receiver", instance="r", left="refusal"}'
@@ -521,26 +521,6 @@ tests:
       - expr: count_over_time(ALERTS{alertname="DataVectorFilesMissing", alertstate="firing"}[4h])
         eval_time: 30m
         exp_samples: []
-  - name: vector that has waited for eight days - fires QueueOld
-    interval: 1m
-    input_series:
-      - series: 'datavector_queue_age_seconds{namespace="dv", job="datavector-operator", instance="o", policy="brain-mri"}'
-        values: 691200+60x90
-    promql_expr_test:
-      - expr: ALERTS{alertname="DataVectorQueueOld", alertstate="firing"}
-        eval_time: 61m
-        exp_samples:
-          - labels: 'ALERTS{alertname="DataVectorQueueOld", alertstate="firing", severity="warning", job="datavector-operator", namespace="dv", policy="brain-mri"}'
-            value: 1
-  - name: vector that waits for its third day - does not fire QueueOld
-    interval: 1m
-    input_series:
-      - series: 'datavector_queue_age_seconds{namespace="dv", job="datavector-operator", instance="o", policy="brain-mri"}'
-        values: 172800+60x90
-    promql_expr_test:
-      - expr: count_over_time(ALERTS{alertname="DataVectorQueueOld", alertstate="firing"}[4h])
-        eval_time: 61m
-        exp_samples: []
   - name: step that has lasted 15 days - fires UpdateStuck
     interval: 1m
     input_series:
@@ -585,6 +565,17 @@ tests:
     interval: 1m
     input_series:
       - series: 'datavector_policy_trouble{namespace="dv", job="datavector-operator", instance="o", policy="brain-mri", reason="BaseModelMissing"}'
+        values: 1x30
+    promql_expr_test:
+      - expr: ALERTS{alertname="DataVectorPolicyStopped", alertstate="firing"}
+        eval_time: 20m
+        exp_samples:
+          - labels: 'ALERTS{alertname="DataVectorPolicyStopped", alertstate="firing", severity="warning", job="datavector-operator", namespace="dv", policy="brain-mri"}'
+            value: 1
+  - name: policy whose base model is retired - fires PolicyStopped
+    interval: 1m
+    input_series:
+      - series: 'datavector_policy_trouble{namespace="dv", job="datavector-operator", instance="o", policy="brain-mri", reason="Retired"}'
         values: 1x30
     promql_expr_test:
       - expr: ALERTS{alertname="DataVectorPolicyStopped", alertstate="firing"}

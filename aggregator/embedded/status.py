@@ -1,0 +1,220 @@
+"""The command `datavector status`, which reads the store of a running or stopped aggregator, and writes nothing.
+
+It shows the status that the planner has stored in the resources. A cluster's store has a copy of them in `view.json`.
+
+Tests: tests/aggregator/embedded/test_status.py.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import closing
+from pathlib import Path
+
+from rich.table import Column, Table
+
+from aggregator.control.status.class_table import class_tables
+from aggregator.control.status.decision_notices import describe_missing_decisions
+from aggregator.control.status.policy_status import BASE_MODEL_CURRENT, format_score
+from aggregator.embedded.registry import REGISTRY_FILE, SqliteRegistry
+from aggregator.receiver.resource_view import with_withdrawals
+from aggregator.resources.common import utc_now
+from aggregator.resources.policy import MergePolicy
+from aggregator.resources.update import Outcome
+from aggregator.resources.version import Evaluation, ModelVersion, served_by_policy
+from aggregator.store.files import RESTORED_MARKER, Store
+from aggregator.store.inbox import VIEW_FILE, Inbox, View
+from datavector.artifacts.base_model import BaseModelFolder
+from datavector.errors import DataVectorError, UsageError
+from datavector.status.certificate_expiry import CertificateExpiry
+from datavector.utils.console import wide_console
+
+POLL_SECONDS = 1
+
+
+def read_resources(root: Path) -> View:
+    """Read a store's resources, in the order in which they were recorded."""
+    has_registry = (root / REGISTRY_FILE).is_file()
+    if not has_registry and (not (root / VIEW_FILE).is_file() or (root / RESTORED_MARKER).exists()):
+        remedy = (
+            "give the `store` of aggregator.toml; a restored store has the file once its aggregator has started. "
+            "In a cluster, give /store, and after a restore wait for the receiver to start"
+        )
+        raise UsageError(f"{root} holds no {REGISTRY_FILE}", remedy=remedy)
+    if not Store(root, read_only=True).is_migrated():
+        raise UsageError(
+            f"{root} has the format of an older DataVector", remedy="start the aggregator, which migrates it"
+        )
+    if has_registry:
+        with closing(SqliteRegistry(root / REGISTRY_FILE, read_only=True)) as registry:
+            view = View(
+                policies=tuple(registry.policies()),
+                vectors=tuple(registry.vectors()),
+                versions=tuple(registry.versions()),
+            )
+    else:
+        try:
+            view = View.read(root)
+        except ValueError as error:
+            remedy = "use the operator's version of DataVector; if the file is damaged, restart the operator"
+            raise UsageError(f"{root / VIEW_FILE} cannot be read", remedy=remedy) from error
+    return with_withdrawals(view, Inbox(root))
+
+
+def print_json(root: Path) -> None:
+    print(read_resources(root).model_dump_json(by_alias=True, exclude_none=True, indent=2))
+
+
+def print_status(root: Path) -> None:
+    """Print the vectors, the versions, the hospitals by class, what needs attention, and each policy's sentence."""
+    view = read_resources(root)
+    store = Store(root, read_only=True)
+    bases = {base.digest: base for base in store.bases()}
+    console = wide_console()
+    console.print(_vector_table(view, bases), _version_table(view))
+    for part in (
+        *class_tables(view.vectors, bases.values()),
+        *describe_missing_decisions(store, view.policies, view.versions),
+        *_notices(view, root),
+        *map(_sentence, view.policies),
+    ):
+        console.print(part)
+
+
+def wait_for_update(root: Path, policy_name: str | None, after: int, on_change: Callable[[str], None]) -> None:
+    """Wait until an update has ended with its last model served. An idle policy's last update counts too.
+
+    Args:
+        policy_name: None for the only policy.
+        after: Updates up to this number do not count.
+        on_change: Called with the policy's sentence whenever that has changed.
+
+    Raises:
+        DataVectorError: The update has ended otherwise, or the policy cannot run one.
+    """
+    sentence = ""
+    started_at = None  # of the first update that was seen running; the next one may begin between two looks
+    while True:
+        has_uploads = bool(Inbox(root).names())  # first: a vector leaves the inbox once the status accounts for it
+        view = read_resources(root)
+        policy = _choose_policy(view, policy_name)
+        if policy.status.waiting_for != sentence:
+            sentence = policy.status.waiting_for
+            on_change(_sentence(policy))
+        update = policy.status.update
+        if update and update.is_running and update.number > after:
+            started_at = started_at or update.started_at
+        finished = _finished_model(policy, view)
+        if started_at and finished and finished.status.ready_at and finished.status.ready_at > started_at:
+            return
+        if not has_uploads and _has_ended_well(policy, after) and finished:
+            return
+        time.sleep(POLL_SECONDS)
+
+
+def _choose_policy(view: View, name: str | None) -> MergePolicy:
+    matches = [policy for policy in view.policies if name in (None, policy.name)]
+    if len(matches) != 1:
+        names = ", ".join(policy.name for policy in view.policies) or "none"
+        raise UsageError(f"the store has these policies: {names}", remedy="name one of them with --policy")
+    return matches[0]
+
+
+def _finished_model(policy: MergePolicy, view: View) -> ModelVersion | None:
+    """Return the served version, unless it is interim, withheld after a restore, or has just been revoked."""
+    served = served_by_policy(view.versions).get(policy.name)
+    is_served = served and served.name == policy.status.served_version
+    return served if served and is_served and not served.status.is_interim else None
+
+
+def _has_ended_well(policy: MergePolicy, after: int) -> bool:
+    """Return False while an update is running or due, and True if the last one has served its model."""
+    status, update = policy.status, policy.status.update
+    for condition, bad_value in (
+        (policy.condition("Stalled"), "True"),
+        (policy.condition(BASE_MODEL_CURRENT), "False"),
+    ):
+        if condition.status == bad_value:
+            raise DataVectorError(f"policy {policy.name} cannot run an update", remedy=condition.message)
+    next_begins_now = status.next_update.reason and not status.next_update.not_before
+    if update is None or update.is_running or update.number <= after or next_begins_now:
+        return False
+    if update.outcome is not Outcome.SERVED:
+        raise DataVectorError(f"{policy.name}: {update.message}", remedy="`datavector status` says what to do")
+    return True
+
+
+def _sentence(policy: MergePolicy) -> str:
+    return f"{policy.name}: {policy.status.waiting_for or 'the aggregator has yet to read this policy'}"
+
+
+def _notices(view: View, root: Path) -> Iterator[str]:
+    """Yield what an administrator may have to act on."""
+    certificates = CertificateExpiry.read(root)
+    if certificates.dates:
+        yield f"certificates are valid until: {certificates.describe([*certificates.dates])}"
+    for _, title, advice in certificates.warnings(utc_now()):
+        yield f"warning: {title}. {advice}"
+    for vector in view.vectors:
+        if vector.has_consent and vector.quarantine_reason:
+            yield f"to merge the quarantined vector anyway: datavector accept {vector.name} --store {root}"
+    for policy in view.policies:
+        update = policy.status.update
+        if update:
+            yield f"policy {policy.name}: {update.message}"
+        if update and update.failed_version:
+            yield f"once the cause of the failure is gone: datavector retry {update.failed_version} --store {root}"
+        problems = {condition.message for condition in policy.status.conditions if condition.status == "False"}
+        yield from (f"policy {policy.name}: {problem}" for problem in sorted(problems - {policy.status.waiting_for}))
+
+
+def _vector_table(view: View, bases: Mapping[str, BaseModelFolder]) -> Table:
+    table = Table("vector", "hospital", "sequence", "images", "stored", "consent", "erased", title="Data vectors")
+    case_level_bases = {digest for digest, base in bases.items() if base.classes.is_case_level}
+    for vector in view.vectors:
+        spec = vector.spec
+        unit = " cases" if spec.base_model_ref in case_level_bases else ""
+        table.add_row(
+            vector.name,
+            spec.hospital,
+            f"{spec.sequence}{_generation_suffix(spec.generation)}",
+            f"{spec.sample_count}{unit}",
+            f"{vector.arrived_at:%Y-%m-%d %H:%M:%SZ}",
+            spec.consent.value,
+            "yes" if vector.status.erased_at else "no",
+        )
+    return table
+
+
+def _version_table(view: View) -> Table:
+    headers = ("version", "phase", "hospitals", "balanced accuracy", "message")
+    table = Table(*(Column(header, no_wrap=header == "version") for header in headers), title="Model versions")
+    served = [
+        f"{version.name} (interim)" if version.status.is_interim else version.name
+        for version in served_by_policy(view.versions).values()
+    ]
+    table.caption = f"served: {', '.join(served) or 'none'}"
+    for version in view.versions:
+        status = version.status
+        table.add_row(
+            version.name,
+            status.phase.value,
+            f"{', '.join(version.hospitals)}{_generation_suffix(version.spec.generation)}",
+            "\n".join(_score_lines(status.evaluation)) if status.evaluation else "",
+            status.message,
+        )
+    return table
+
+
+def _generation_suffix(generation: int) -> str:
+    return f" (generation {generation})" if generation else ""
+
+
+def _score_lines(evaluation: Evaluation) -> Iterator[str]:
+    """Yield a version's score at each hospital. The reference set's few held-out images would mislead beside them."""
+    if not evaluation.hospitals:
+        yield "not evaluated"
+    for hospital, score in evaluation.hospitals.items():
+        note = ", external validation" if score.external else ""
+        yield f"{hospital}: {format_score(score)}{note}"
