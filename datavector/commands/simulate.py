@@ -13,7 +13,6 @@ from datavector.commands.groups import (
     BlankOption,
     DeviceOption,
     ImagesPerCaseOption,
-    MinStepsOption,
     ModelArgOption,
     PercentilesOption,
     PredictionsOption,
@@ -24,6 +23,14 @@ from datavector.commands.groups import (
     app,
     parse_model_args,
     parse_settings,
+)
+from datavector.commands.recipe_options import (
+    AugmentOption,
+    EpochsOption,
+    LearningRateOption,
+    MinStepsOption,
+    NoiseOption,
+    recipe_options,
 )
 from datavector.commands.table_options import EncodingOption, IgnoreColumnOption, IgnoreSheetOption, table_settings
 from datavector.utils.choices import FlipChoice, PixelTypeChoice, ResizeChoice
@@ -64,7 +71,7 @@ def simulate(
     rows: Annotated[
         str,
         typer.Option(help="Rows of the table; also fedavg. The quickest is alone,merged with --generations 0."),
-    ] = "base,alone,sum,first,merged,zero,random,fed3r,pooled",
+    ] = "base,alone,sum,merged,fed3r,pooled",
     method: Annotated[str, _option(FEDERATION, "Merge method. Default: the base model's.")] = "auto",
     generations: Annotated[
         int | None, _option(FEDERATION, "How often hospitals retrain from the merged model. Default: 1.", min=0)
@@ -90,11 +97,8 @@ def simulate(
     policy: Annotated[str, _option(FEDERATION, "Name of the policy and its versions. Default: simulation.")] = (
         "simulation"
     ),
-    epochs: Annotated[
-        int | None, _option(FEDERATION, "Exactly this many epochs, without the minimum of steps.", min=1)
-    ] = None,
     seed: Annotated[
-        int | None, _option(FEDERATION, "Seed of the partition and of training. Default: 0.", min=0)
+        int | None, _option(FEDERATION, "Seed of the partition, the training and the noise. Default: 0.", min=0)
     ] = None,
     config: Annotated[
         Path | None, _option(FEDERATION, "An agent's TOML file; its data, training, evaluation and privacy apply.")
@@ -110,10 +114,11 @@ def simulate(
     size: Annotated[
         int | None, _option(BASE_MODEL, "Side of the square input, in pixels. DINOv2: 224, or give 126 for CPUs.")
     ] = None,
-    trainable_blocks: Annotated[
-        int | None, _option(BASE_MODEL, "Train only DINOv2's last blocks: faster.", min=1)
-    ] = None,
+    epochs: EpochsOption = None,
+    learning_rate: LearningRateOption = None,
     min_steps: MinStepsOption = None,
+    augment: AugmentOption = None,
+    noise: NoiseOption = None,
     flip: Annotated[FlipChoice | None, _option(BASE_MODEL, "Flips that keep the label. Default: none.")] = None,
     resize_mode: Annotated[
         ResizeChoice | None, _option(BASE_MODEL, "How an image becomes square. Default: pad.")
@@ -152,24 +157,22 @@ def simulate(
         rounds=rounds,
         fedavg_learning_rate=fedavg_learning_rate,
         policy=policy,
-        epochs=epochs,
         seed=seed,
         config=config,
         settings={name: value for name, value in shortcuts.items() if value} | parse_settings(settings),
         base=base,
         task=task,
         images_per_case=images_per_case,
-        trainable_blocks=trainable_blocks,
         flip=flip,
         resize_mode=resize_mode,
         pixel_type=pixel_type,
         architecture=architecture,
         weights=weights,
         size=size,
-        min_steps=min_steps,
         window=window,
         percentiles=percentiles,
         model_args=parse_model_args(model_arg) or None,
+        **recipe_options(epochs, learning_rate, min_steps, augment, noise),
     )
     curves = "; the curves in training.csv and training.png" if result.curves else ""
     typer.echo(f"\nSaved in {output}: results.txt (all tables), results.json and results.png{curves}")

@@ -75,7 +75,6 @@ def simulate(
     rounds: int | None = None,
     fedavg_learning_rate: float | None = None,
     policy: str = "simulation",
-    epochs: int | None = None,
     seed: int | None = None,
     config: PathLike | None = None,
     settings: Mapping[str, Any] | None = None,
@@ -85,14 +84,17 @@ def simulate(
     pixel_type: PixelTypeChoice | None = None,
     resize_mode: ResizeChoice | None = None,
     flip: FlipChoice | None = None,
-    trainable_blocks: int | None = None,
     architecture: str | None = None,
     weights: PathLike | None = None,
     model_args: ModelArguments | None = None,
     licence: str | None = None,
     name: str | None = None,
     size: int | None = None,
+    epochs: int | None = None,
+    learning_rate: float | None = None,
     min_steps: int | None = None,
+    augmentation: Mapping[str, float] | None = None,
+    noise: float | None = None,
     window: tuple[float, float] | None = None,
     percentiles: tuple[float, float] | None = None,
 ) -> SimulationResult:
@@ -110,13 +112,12 @@ def simulate(
         hospitals: partition the patients among this many hospitals.
         dirichlet_alpha: the concentration of that partition, by default 0.5; smaller is more unequal.
         reference_images: labelled images for the base model's head. By default a manifest's rows without a hospital.
-        rows: of the table, from base, alone, sum, first, merged, zero, random, fed3r, fedavg and pooled; by default
-            all but fedavg.
+        rows: of the table, from base, alone, sum, merged, fed3r, fedavg and pooled; by default all but fedavg.
         rounds, fedavg_learning_rate: of FedAvg, by default 10 and the other rows' rate. Either adds the row fedavg.
         method, generations, policy: the MergePolicy's method, `generations.most` and name.
         schedule: each hospital's training time and joining time, such as "north=10m,south=2h@7d". It adds a `timeline`.
         expect_members: in that schedule, the policy lists all hospitals as `expectedMembers`.
-        epochs, seed: the settings `training.epochs` and `training.seed`. The seed also draws the partition.
+        seed: the setting `training.seed`. It also draws the partition and the noise.
         config: an agent's TOML file, whose `data`, `training`, `evaluation` and `privacy` apply to every hospital.
         settings: overrides of that file by dotted name, such as {"training.batch_size": 16}.
         base: a base model's folder. By default one is created, with the remaining arguments.
@@ -138,13 +139,16 @@ def simulate(
         "licence": licence,
         "name": name,
         "size": size,
+        "epochs": epochs,
+        "learning_rate": learning_rate,
         "min_steps": min_steps,
+        "augmentation": augmentation,
+        "noise": noise,
         "window": window,
         "percentiles": percentiles,
         "pixel_type": pixel_type,
         "resize_mode": resize_mode,
         "flip": flip,
-        "trainable_blocks": trainable_blocks,
     }
     options = {keyword: value for keyword, value in options.items() if value is not None}
     is_multilabel = _choose("task", task, {"multiclass": False, "multilabel": True})
@@ -161,12 +165,16 @@ def simulate(
     paths = [user_path(data)] if isinstance(data, str | os.PathLike) else [user_path(path) for path in data]
     sources = Sources(paths, _path(test), _path(reference_images), hospital_column, hospitals, dirichlet_alpha)
     policy_options = PolicyOptions(policy, method, generations)
-    shortcuts = {"training.epochs": epochs, "training.seed": seed}
-    overrides = {**(settings or {}), **{setting: value for setting, value in shortcuts.items() if value is not None}}
+    overrides = {**(settings or {}), **({} if seed is None else {"training.seed": seed})}
     agent = load_agent_settings(_path(config), overrides)
     if agent.training.epochs and network.get("min_steps"):
-        raise UsageError("--epochs or training.epochs would turn --min-steps off", remedy="give only one of them")
+        raise UsageError("training.epochs would turn --min-steps off", remedy="give only one of them")
     base_model = None if base is None else BaseModelFolder.load(user_path(base))
+    if base_model and base_model.is_retired:
+        raise UsageError(
+            f"{base} is of an older format, on which no hospital trains any more",
+            remedy="make its successor with `datavector base upgrade`, and give that as --base",
+        )
 
     classes = base_model.classes if base_model else Classes(is_multilabel=is_multilabel, max_images=images_per_case)
     partition = read_partition(sources, agent.require_data().manifest_options(classes), agent)
@@ -196,7 +204,6 @@ def simulate(
         workspace.write_manifests(work, partition)
         base_model = base_model or workspace.create_base_model(work, partition, network, agent.training)
         federation = workspace.load_federation(work, partition, base_model, agent, policy_options)
-        workspace.require_same_splits(federation)
         notes = [
             *partition.notes,
             *notes_on_test_set(federation),
@@ -269,7 +276,7 @@ def _reject_beside_base(keywords: Sequence[str]) -> None:
 
 def _network_options(options: Mapping[str, Any]) -> NetworkOptions:
     """Translate the options of `base create` into the words that `base.json` stores."""
-    keys = {"pixel_type": "values", "resize_mode": "fit", "flip": "mirror", "trainable_blocks": "blocks"}
+    keys = {"pixel_type": "values", "resize_mode": "fit", "flip": "mirror"}
     choices: dict[str, Mapping[str, str]] = {"pixel_type": STORED_PIXEL_TYPES, "flip": STORED_FLIPS}
     network = {
         keys.get(keyword, keyword): _choose(keyword, value, choices[keyword]) if keyword in choices else value

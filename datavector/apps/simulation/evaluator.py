@@ -26,7 +26,6 @@ from datavector.evaluation.patient_ids import PatientIds
 from datavector.evaluation.roc import MIN_AUROC_PATIENTS
 from datavector.head.case_pooling import pool_logits
 from datavector.head.linear import LinearHead
-from datavector.training.activation_cache import compute_shared_activations
 from datavector.training.inference import ModelOutputs, run_inference
 from datavector.utils.fs import atomic_write
 
@@ -109,8 +108,6 @@ class Evaluator:
         Args:
             weights: file with the tensors that the base model trains.
         """
-        if not self.base.head:
-            return self._run(weights, images)
         features = self._features(weights, images)
         with self.base.open_weights(weights) as file:
             image_logits = LinearHead.read(file, self.base).logits(features)
@@ -135,13 +132,6 @@ class Evaluator:
     def _run(self, weights: Path, images: DecodedImages) -> ModelOutputs:
         network = build_model(self.base)
         load_weights(network, self.base, weights)
-        inputs = self._test_inputs if images is self.test else images.images
         return run_inference(
-            network, self.base, inputs, case_sizes=images.case_sizes, device=self.device, dtype=self.dtype
+            network, self.base, images.images, case_sizes=images.case_sizes, device=self.device, dtype=self.dtype
         )
-
-    @cached_property
-    def _test_inputs(self) -> torch.Tensor:
-        """The test images after the frozen blocks, if there are any: all networks of the base model share these."""
-        self.folder.mkdir(parents=True, exist_ok=True)
-        return compute_shared_activations(self.base, self.test.images, self.folder, self.device)

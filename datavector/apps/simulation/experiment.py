@@ -14,6 +14,7 @@ from pathlib import Path
 import numpy as np
 
 from datavector.apps.simulation import controls
+from datavector.apps.simulation.alone import alone_weights, train_alone
 from datavector.apps.simulation.fedavg import FedAvg
 from datavector.apps.simulation.federation import Federation, Generation, NoModel
 from datavector.apps.simulation.inputs.hospital import Hospital
@@ -36,20 +37,17 @@ from datavector.apps.simulation.report.verdict import with_verdict
 from datavector.artifacts.base_model import BASE_WEIGHTS_FILE
 from datavector.errors import ArtifactError, DataVectorError
 from datavector.personalisation.choice import METHOD_VERSION
-from datavector.training.cpu_time import CACHED_COST_FACTOR, training_cost
+from datavector.training.cpu_time import training_cost
 from datavector.utils.console import ProgressCallback, format_count, print_line, progress
 from datavector.utils.fs import atomic_write, write_json
 
 BASE = "Base model"
 PLAIN_SUM = "Plain sum (the paper)"
-FIRST_RELEASE = "First release"
-ZERO_VECTORS = "Control: zero vectors"
-RANDOM_VECTORS = "Control: random vectors"
 FED3R = "Frozen backbone (Fed3R)"
 POOLED_TRAINING = "Pooled training"
 
 # Costs are in forward passes of one image, and only serve to estimate the time left.
-MERGE_COST = 400.0  # of the Jobs of one generation
+MERGE_COST = 400.0  # of one merge Job
 
 WeightsWithNotes = tuple[Path, list[str]]
 """The file of a model's weights, and notes on how it came about."""
@@ -154,7 +152,7 @@ class Experiment:
         return sum(step.cost for step in self._steps(kinds) if not step.result.is_file())
 
     def generation(self, number: int) -> Generation:
-        """The releases of a generation of the default pipeline. One that has failed is not built again."""
+        """The release of a generation of the default pipeline. One that has failed is not built again."""
         if number not in self._generations:
             previous = self.generation(number - 1) if number else None
             try:
@@ -229,42 +227,25 @@ class Experiment:
     def _steps(self, kinds: Collection[RowKind]) -> Iterator[Step]:
         """Yield the steps in an order in which the cheap and the most wanted results come first."""
         federation = self.federation
-        evaluation_cost = MERGE_COST + sum(len(hospital.train.images) for hospital in federation.hospitals.values())
         if RowKind.BASE in kinds:
             yield replace(self._evaluation(RowKind.BASE, BASE, self._base_model), uploads=lambda: NO_UPLOADS)
-        trains_alone_separately = federation.alone is not federation
-        rows_from_vectors = {RowKind.SUM, RowKind.FIRST, RowKind.MERGED, RowKind.RANDOM}
-        if not trains_alone_separately:
-            rows_from_vectors.add(RowKind.ALONE)
-        if set(kinds) & rows_from_vectors:
+        if {RowKind.SUM, RowKind.MERGED} & {*kinds}:
             yield from (self._training(name, 0) for name in federation.hospitals)
         for name in federation.hospitals if RowKind.ALONE in kinds else ():
-            if trains_alone_separately:
-                yield self._training_alone(name)
-            step = self._evaluation(RowKind.ALONE, alone_name(name), partial(self._local_model, name))
-            yield replace(step, label=alone_name(self._title(name)), hospital=name, uploads=lambda: NO_UPLOADS)
-        if RowKind.FIRST in kinds:
-            step = self._evaluation(RowKind.FIRST, FIRST_RELEASE, self._first_release, MERGE_COST)
-            yield replace(step, uploads=partial(self._uploads, 0))
+            yield from self._alone_steps(name)
         for number in range(federation.last_generation + 1) if RowKind.MERGED in kinds else ():
             if number:
                 yield from (self._training(name, number) for name in federation.hospitals)
-            step = self._evaluation(RowKind.MERGED, merged_name(number), partial(self._merged, number), evaluation_cost)
+            step = self._evaluation(RowKind.MERGED, merged_name(number), partial(self._merged, number), MERGE_COST)
             yield replace(step, uploads=partial(self._uploads, number))
         has_own_patients = any(map(federation.evaluator.test_indices, federation.hospitals))
-        if RowKind.MERGED in kinds and federation.base.head and has_own_patients:
+        if RowKind.MERGED in kinds and has_own_patients:
             yield self._personalisation()
         if RowKind.SUM in kinds:
             step = self._evaluation(RowKind.SUM, PLAIN_SUM, lambda: (controls.plain_sum(federation), []))
             yield replace(step, uploads=partial(self._uploads, 0))
-        if RowKind.ZERO in kinds:
-            make = partial(self._control, RowKind.ZERO, controls.zero_vectors)
-            yield self._evaluation(RowKind.ZERO, ZERO_VECTORS, make, evaluation_cost)
-        if RowKind.RANDOM in kinds:
-            make = partial(self._control, RowKind.RANDOM, controls.random_vectors)
-            yield self._evaluation(RowKind.RANDOM, RANDOM_VECTORS, make, evaluation_cost)
         if RowKind.FED3R in kinds:
-            yield self._evaluation(RowKind.FED3R, FED3R, lambda: (controls.fed3r(federation), []))
+            yield self._evaluation(RowKind.FED3R, FED3R, lambda: (controls.linear_probe(federation), []))
         if RowKind.FEDAVG in kinds:
             yield from self._fedavg_steps()
         if RowKind.POOLED in kinds:
@@ -284,12 +265,16 @@ class Experiment:
         curve = federation.curve_path(name, generation)
         return Step(label, cost, federation.vector_path(name, generation), run, curves=[curve])
 
-    def _training_alone(self, name: str) -> Step:
-        alone = self.federation.alone
-        cost = _training_cost(alone, alone.hospitals[name])
-        steps = format_count(alone.schedule(alone.hospitals[name]).total_steps, "step")
-        label = f"Training: {alone_name(self._title(name))} ({steps})"
-        return Step(label, cost, alone.vector_path(name), partial(alone.train, name, None))
+    def _alone_steps(self, name: str) -> Iterator[Step]:
+        federation = self.federation
+        hospital = federation.hospitals[name]
+        model = alone_name(self._title(name))
+        label = f"Training: {model} ({format_count(federation.schedule(hospital).total_steps, 'step')})"
+        cost = _training_cost(federation, hospital)
+        training = Step(label, cost, alone_weights(federation, name), partial(train_alone, federation, name))
+        yield training
+        step = self._evaluation(RowKind.ALONE, alone_name(name), partial(self._trained_weights, training))
+        yield replace(step, label=model, hospital=name, uploads=lambda: NO_UPLOADS)
 
     def _fedavg_steps(self) -> Iterator[Step]:
         fedavg = FedAvg(self.federation, self.fedavg_options)
@@ -315,13 +300,8 @@ class Experiment:
 
     def _baseline_evaluation(self, kind: RowKind, model: str, training: Step) -> Step:
         """Evaluate the result of a training. More generations give it more epochs, so its file is named by them."""
-
-        def trained_weights() -> WeightsWithNotes:
-            if not training.result.is_file():
-                raise self._failures[training.label]
-            return training.result, []
-
-        step = self._evaluation(kind, f"{model}, {self.federation.total_epochs} epochs", trained_weights)
+        name = f"{model}, {self.federation.total_epochs} epochs"
+        step = self._evaluation(kind, name, partial(self._trained_weights, training))
         return replace(step, label=model)
 
     def _evaluation(
@@ -336,8 +316,7 @@ class Experiment:
             with atomic_write(path) as file:
                 np.save(file, evaluator.test_logits(weights))
 
-        factor = CACHED_COST_FACTOR if evaluator.base.caches_activations else 1
-        return Step(model, make_cost + factor * len(evaluator.test.images), path, run, kind)
+        return Step(model, make_cost + len(evaluator.test.images), path, run, kind)
 
     # --- The models
 
@@ -348,20 +327,13 @@ class Experiment:
         )
         return base.path / BASE_WEIGHTS_FILE, notes
 
-    def _local_model(self, name: str) -> WeightsWithNotes:
-        alone = self.federation.alone
-        return alone.local_model(alone.train(name)), []
-
-    def _first_release(self) -> WeightsWithNotes:
-        generation = self.generation(0)
-        return generation.provisional_weights, [*generation.provisional_notes]
+    def _trained_weights(self, training: Step) -> WeightsWithNotes:
+        if not training.result.is_file():
+            raise self._failures[training.label]
+        return training.result, []
 
     def _merged(self, number: int) -> WeightsWithNotes:
         generation = self.generation(number)
-        return generation.weights, [*generation.notes]
-
-    def _control(self, kind: RowKind, write_vectors: Callable[[Federation], dict[str, Path]]) -> WeightsWithNotes:
-        generation = self.federation.release(write_vectors(self.federation), control=kind.value)
         return generation.weights, [*generation.notes]
 
     def _uploads(self, last_generation: int) -> Uploads:

@@ -24,6 +24,7 @@ from datavector.apps.simulation.report.curves import CurvePoint, save_curve
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.safetensors_io import FLOAT, FloatArray, write_tensors
 from datavector.errors import UsageError
+from datavector.training.head_init import with_fitted_head, with_trained_head
 from datavector.training.settings import RoundSettings, TrainSettings
 from datavector.training.train import TrainResult, train
 from datavector.utils.console import ProgressCallback, print_line
@@ -92,7 +93,7 @@ class FedAvg:
         """Train a hospital's model of a round from the previous global model, or return the result of an earlier call.
 
         It trains on all labels: leaving out small classes is a rule of DataVector's agents, not of FedAvg. In the
-        first round it initialises its head as the recipe says. From then on it trains the averaged head.
+        first round it fits a head of its own. From then on it trains the averaged head.
         """
         hospital = self.federation.hospitals[name]
         shared = self.federation.settings.training.model_dump(include=TrainSettings.model_fields.keys() - {"epochs"})
@@ -101,22 +102,14 @@ class FedAvg:
         settings = RoundSettings(
             **shared, round_index=round_ - 1, rounds=self.rounds, steps_per_round=self.steps_per_round(name)
         )
-        is_first = round_ == 1
-        base = self.federation.baseline_base
-        if not is_first:
-            base = base.starting_from(self.weights(round_ - 1))
         folder = self.folder / "clients" / f"{name}.{round_}"
+        folder.mkdir(parents=True, exist_ok=True)
         with prefix_data_errors(name):
-            return train(
-                base,
-                hospital.train,
-                hospital.val,
-                settings,
-                folder,
-                min_class_size=1,
-                fit_head=is_first,
-                on_step=on_step,
-            )
+            if round_ == 1:
+                base = with_fitted_head(self.federation.base, hospital.train, settings, folder / "start.safetensors")
+            else:
+                base = with_trained_head(self.federation.base).starting_from(self.weights(round_ - 1))
+            return train(base, hospital.train, hospital.val, settings, folder, min_class_size=1, on_step=on_step)
 
     def _aggregate(self, round_: int, results: dict[str, TrainResult]) -> None:
         epoch = self.federation.total_epochs * round_ / self.rounds
@@ -131,7 +124,7 @@ class FedAvg:
 
 
 def average_weights(base: BaseModelFolder, results: Sequence[TrainResult], path: Path) -> None:
-    """Write the mean of the clients' tensors, including BatchNorm statistics, weighted by their numbers of samples."""
+    """Write the mean of the clients' tensors, weighted by their numbers of samples."""
     sample_counts = [result.num_samples for result in results]
     with ExitStack() as stack:
         files = [stack.enter_context(base.open_weights(result.weights)) for result in results]

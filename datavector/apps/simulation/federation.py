@@ -1,104 +1,96 @@
-"""Hospitals and an aggregator without a network between them: the agent's training, and the real planner and merge Job.
+"""Hospitals and an aggregator in lock step, without a network: the agent's training, and the real merge Job.
 
-`Federation.release` follows the lock-step schedule, in which every hospital connects once between two merges. With the
-same base model, settings and policy, real agents that do so release the same weights. `timeline` has other schedules.
+Every hospital trains once between two merges, so there is nothing to plan. `timeline` has other schedules.
 
 Every result is kept in the federation's folder, so that an interrupted run resumes.
 
-Tests: tests/datavector/apps/simulation/test_api.py, tests/integration/test_simulate.py.
+Tests: tests/datavector/apps/simulation/test_api.py.
 """
 
 from __future__ import annotations
 
+import hashlib
 import shutil
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, NamedTuple
 
-from agent.evaluation.evaluator import EvaluationDeclined, require_near_base, statistics_to_upload
+from agent.evaluation.distance import EvaluationDeclined, require_near_base
 from agent.settings import AgentSettings
 from agent.training.finetune import without_suppressed_labels
 from agent.training.retraining import retraining_seed
-from aggregator.control.planning.policy_state import PolicyState
-from aggregator.control.planning.slot_table import last_generation
+from aggregator.control.planning.merges import new_version
 from aggregator.control.publishing import finalise_release
+from aggregator.job import build_version
+from aggregator.resources.common import Artifact, Metadata, utc_now
 from aggregator.resources.policy import MergePolicy
-from aggregator.resources.version import ModelVersion
+from aggregator.resources.vector import DataVector, Training, VectorSpec
+from aggregator.resources.version import ModelVersion, Phase
 from aggregator.store.files import Store
 from datavector.apps.simulation.evaluator import Evaluator
 from datavector.apps.simulation.inputs.hospital import Hospital
 from datavector.apps.simulation.inputs.partition import prefix_data_errors
 from datavector.apps.simulation.options import RowKind
 from datavector.apps.simulation.report.curves import CurvePoint, save_curve
-from datavector.apps.simulation.virtual_aggregator import BEGINNING, VirtualAggregator
 from datavector.artifacts.base_model import BaseModelFolder
-from datavector.artifacts.local_layers import withhold_local_layers
-from datavector.artifacts.safetensors_io import FloatArray
-from datavector.artifacts.training_recipe import Mode
-from datavector.artifacts.vector import write_vector
-from datavector.artifacts.weights_files import read_local_weights, write_local_weights
+from datavector.artifacts.safetensors_io import FloatArray, write_tensors
+from datavector.artifacts.vector import vector_name, write_vector
+from datavector.data import DecodedImages
 from datavector.errors import DataVectorError
-from datavector.head.nested_statistics import allowed_dimensions, pad
-from datavector.head.ridge import FeatureStatistics
 from datavector.release.formatting import describe_untrained
+from datavector.training.disk_usage import TUNED_WEIGHTS_FILE
+from datavector.training.head_init import fit_own_head
 from datavector.training.lr_schedule import BatchSchedule
 from datavector.training.train import train
-from datavector.utils.console import ProgressCallback, print_line
-from datavector.utils.fs import atomic_write
+from datavector.utils.console import ProgressCallback
+from datavector.utils.fs import atomic_write, link_or_copy, sha256_file
 
 
 class NoModel(DataVectorError):
     """The aggregator would release no model from these vectors."""
 
 
-class Start(NamedTuple):
-    """What a retraining starts from: merged weights, or None for the base model, and the name that gives its seed."""
-
-    weights: Path | None
-    request_name: str
-
-
 @dataclass(frozen=True)
 class Generation:
-    """A merged backbone and its two releases.
+    """A merge and its release.
 
     Attributes:
-        provisional: the release that is made from the vectors alone. Hospitals evaluate it, and retrain from it.
-        final: the release whose head is refitted from the hospitals' feature statistics.
-        state: the aggregator's vectors and versions when hospitals connect to evaluate the provisional release.
-        retraining: the hospitals that are asked to retrain from it, and agree.
+        retraining: the hospitals that are merged, and accept the model.
         notes: what the guards of the aggregator and the agents did.
-        provisional_notes: those of `notes` that concern the provisional release.
     """
 
     store: Store
-    provisional: ModelVersion
-    final: ModelVersion
-    state: PolicyState
+    policy: MergePolicy
+    version: ModelVersion
     retraining: Sequence[str]
     notes: Sequence[str]
-    provisional_notes: Sequence[str] = ()
 
     @property
     def number(self) -> int:
-        return self.final.spec.generation
-
-    @property
-    def provisional_weights(self) -> Path:
-        return self.store.weights(self.provisional.name)
+        return self.version.spec.generation
 
     @property
     def weights(self) -> Path:
-        return self.store.weights(self.final.name)
+        """The released weights, with the adapted head."""
+        return self.store.weights(self.version.name)
+
+    @property
+    def start_weights(self) -> Path:
+        """The weights that hospitals retrain from."""
+        return self.store.start_weights(self.version.name)
+
+    @property
+    def release(self) -> Path:
+        return self.store.release(self.version.name)
 
     def export(self, folder: Path) -> None:
-        """Copy the final release, with its pages as the aggregator publishes them, into a folder."""
-        finalise_release(self.final, self.store, self.state.policy.spec.about.stated())
+        """Copy the release, with its pages as the aggregator publishes them, into a folder."""
+        finalise_release(
+            self.version.with_phase(Phase.READY, now=utc_now()), self.store, self.policy.spec.about.stated()
+        )
         shutil.rmtree(folder, ignore_errors=True)
-        release = self.store.release(self.final.name)
-        for source in filter(Path.is_file, release.rglob("*")):  # `copytree` fails where a share rejects chmod
-            with atomic_write(folder / source.relative_to(release)) as copy, source.open("rb") as original:
+        for source in filter(Path.is_file, self.release.rglob("*")):  # `copytree` fails where a share rejects chmod
+            with atomic_write(folder / source.relative_to(self.release)) as copy, source.open("rb") as original:
                 shutil.copyfileobj(original, copy)
 
 
@@ -125,25 +117,12 @@ class Federation:
         """The number of the last generation that both the policy and the agents allow."""
         if not self.settings.accepts_retraining:
             return 0
-        return min(last_generation(self.policy, self.base), self.settings.training.max_generation)
+        return min(self.policy.spec.generations.most, self.settings.training.max_generation)
 
     @property
     def total_epochs(self) -> int:
         """The epochs of all generations together, which FedAvg and pooled training get too."""
         return (self.last_generation + 1) * self.settings.training.with_recipe_defaults(self.base.recipe).epochs
-
-    @property
-    def baseline_base(self) -> BaseModelFolder:
-        """The base model of the baselines. A low-rank initial head would weaken them, and hide nothing."""
-        if self.base.recipe.mode is not Mode.LOW_RANK_HEAD:
-            return self.base
-        return replace(self.base, recipe=replace(self.base.recipe, mode=Mode.FULL_RANK_HEAD))
-
-    @property
-    def alone(self) -> Federation:
-        """The same hospitals, training for themselves. Unless the recipes differ, these are their first trainings."""
-        base = self.baseline_base
-        return self if base is self.base else replace(self, base=base, folder=self.folder / "alone")
 
     # --- Hospitals
 
@@ -151,16 +130,25 @@ class Federation:
         """The batches of a hospital's training in one generation."""
         recipe = self.base.recipe
         settings = self.settings.training.with_recipe_defaults(recipe)
-        settings = settings.with_case_batch_size(recipe, hospital.train.case_sizes)
+        settings = settings.with_case_batch_size(hospital.train.case_sizes)
         return BatchSchedule(len(hospital.train), settings, self.settings.training.min_steps(recipe))
+
+    def training_images(self, name: str) -> DecodedImages:
+        """A hospital's training split, without the labels that its agent suppresses."""
+        return without_suppressed_labels(self.hospitals[name].train, self.base, self.settings.privacy.min_class_size)
+
+    def secret(self, name: str) -> bytes:
+        """The secret from which a hospital's noise is derived. Unlike an agent's, it follows from the seed."""
+        return hashlib.sha256(f"{self.settings.training.seed}/{name}".encode()).hexdigest().encode()
+
+    def training_folder(self, name: str, seed: int) -> Path:
+        return self.folder / "training" / f"{name}.{seed}"
 
     def curve_path(self, name: str, generation: int) -> Path:
         return self.folder / "curves" / f"{name}.{generation}.json"
 
-    def vector_path(self, name: str, variant: int | str = 0) -> Path:
-        """The file of a hospital's vector. `variant` is the number of a generation, or the name of a control."""
-        (self.folder / "vectors").mkdir(parents=True, exist_ok=True)
-        return self.folder / "vectors" / f"{name}.{variant}.safetensors"
+    def vector_path(self, name: str, generation: int = 0) -> Path:
+        return self.folder / "vectors" / f"{name}.{generation}.safetensors"
 
     def train(
         self, name: str, previous: Generation | None = None, on_step: ProgressCallback = lambda _done, _all: None
@@ -168,148 +156,127 @@ class Federation:
         """Train a hospital's vector of the generation after `previous`, unless it exists, and return its file."""
         generation = previous.number + 1 if previous else 0
         path = self.vector_path(name, generation)
-        if not path.is_file():
-            start = Start(previous.provisional_weights, previous.provisional.name) if previous else None
-            self.write_trained_vector(name, path, start, on_step, curve_generation=generation)
-        return path
-
-    def write_trained_vector(
-        self, name: str, path: Path, start: Start | None, on_step: ProgressCallback, curve_generation: int | None = None
-    ) -> None:
-        """Train at a hospital as its agent does. Without `start`, this is its first training.
-
-        Args:
-            curve_generation: the generation under which the training curve is saved; None saves none.
-        """
+        if path.is_file():
+            return path
         base = self.base
         settings = self.settings.training
-        if start is not None:
-            base = base.starting_from(start.weights) if start.weights else base
-            settings = settings.model_copy(update={"seed": retraining_seed(settings.seed, start.request_name)})
-        hospital = self.hospitals[name]
-        checkpoints = self.folder / "training" / path.stem
-        images = without_suppressed_labels(hospital.train, base, self.settings.privacy.min_class_size)
+        if previous:
+            base = base.starting_from(previous.start_weights)
+            settings = settings.model_copy(update={"seed": retraining_seed(settings.seed, previous.version.name)})
+        checkpoints = self.training_folder(name, settings.seed)
         with prefix_data_errors(name):
-            result = train(base, images, hospital.val, settings, checkpoints, on_step=on_step)
-        if (generation := curve_generation) is not None:
-            points = [
-                CurvePoint.from_report(
-                    report, RowKind.MERGED, name, generation, generation * report.epochs + report.epoch
-                )
-                for report in result.history
-            ]
-            save_curve(self.curve_path(name, generation), points)
-        write_vector(path, base, withhold_local_layers(path, base, result.tensors(base)))
-        shutil.rmtree(checkpoints)
+            images = self.training_images(name)
+            result = train(base, images, self.hospitals[name].val, settings, checkpoints, on_step=on_step)
+        points = [
+            CurvePoint.from_report(report, RowKind.MERGED, name, generation, generation * report.epochs + report.epoch)
+            for report in result.history
+        ]
+        save_curve(self.curve_path(name, generation), points)
+        write_vector(path, base, result.tensors(base), self.secret(name))
+        return path
 
     def vectors(self, previous: Generation | None = None) -> dict[str, Path]:
         """The vectors of the generation after `previous`, by hospital."""
         return {name: self.train(name, previous) for name in (previous.retraining if previous else self.hospitals)}
 
-    def local_model(self, vector: Path) -> Path:
-        """Write the base model plus one vector into a file, which the next call overwrites."""
-        path = self.folder / "local.safetensors"
-        write_local_weights(path, self.base, vector)
+    def tuned_weights(self, name: str) -> Path:
+        """The weights of a hospital's first training, which have no noise."""
+        self.train(name)
+        return self.training_folder(name, self.settings.training.seed) / TUNED_WEIGHTS_FILE
+
+    def own_model(self, name: str) -> Path:
+        """The weights of a hospital's own model: `tuned_weights`, with a head that is fitted at home."""
+        path = self.folder / "own" / f"{name}.safetensors"
+        if not path.is_file():
+            tuned = self.tuned_weights(name)
+            self.write_with_head(
+                path, tuned, fit_own_head(self.base, tuned, self.training_images(name), self.settings.training)
+            )
         return path
 
-    def whole_vector(self, vector: Path, folder: Path) -> Path:
-        """A vector with the layers that stay at its hospital, for baselines. It is written to `folder` if need be."""
-        if not self.base.has_local_layers:
-            return vector
-        path = folder / vector.name
-        write_vector(path, self.base, dict(read_local_weights(self.base, vector)))
-        return path
-
-    def statistics(self, hospital: Hospital, weights: Path, projection: FloatArray) -> FeatureStatistics | None:
-        """The feature statistics that a hospital sends for a network; None if it is too small for them."""
-        outputs = self.evaluator.outputs(weights, hospital.train)
-        return statistics_to_upload(
-            outputs, hospital.train, projection, self.base, hospital.disclosed_classes, self.settings.privacy
-        )
+    def write_with_head(self, path: Path, weights: Path, head: Mapping[str, FloatArray]) -> None:
+        """Copy a network's weights to `path`, with other tensors for the head."""
+        layout = self.base.trainable_layout
+        with self.base.open_weights(weights) as file:
+            write_tensors(
+                path, layout, (head[name] if name in head else file.read(name) for name in layout.by_name), mode=0o600
+            )
 
     # --- The aggregator
 
-    def release(
-        self, vectors: Mapping[str, Path], previous: Generation | None = None, *, control: str = ""
-    ) -> Generation:
-        """Merge vectors, let their hospitals send feature statistics, and release the model with the refitted head.
+    @property
+    def store(self) -> Store:
+        return Store(self.folder / "store")
 
-        Args:
-            vectors: the files by hospital.
-            control: the name of a control experiment. It gets a store of its own, and no guard rejects its vectors.
-        """
-        if previous:
-            aggregator = VirtualAggregator(previous.store, previous.state, previous.final.status.ready_at or BEGINNING)
-            start = {"start": previous.provisional.name, "generation": previous.number + 1}
-        else:
-            aggregator = self.start_aggregator(control or "default")
-            start = {}
-        for name, file in vectors.items():
-            self.upload(aggregator, name, file, accepted=bool(control), **start)
-        aggregator.run_until_idle()
-        notes = aggregator.notes
-        if not aggregator.releases:
-            raise NoModel(
-                "; ".join((*notes, "fewer than two vectors are left to merge")),
-                remedy="leave out --epochs, which turns off the minimum of steps that small hospitals need"
-                if self.settings.training.epochs
-                else "check the hospitals' images with `datavector check`",
-            )
-        provisional = aggregator.releases[-1]
-        provisional_notes = [*notes, *_untrained_notes(aggregator.store, provisional)]
-        state = aggregator.state
-        evaluating_hospitals = [*provisional.hospitals] if self.settings.evaluation.enabled else []
-        if not control:
-            evaluating_hospitals = [
-                name for name in evaluating_hospitals if self.accepts(aggregator, name, provisional)
+    def release(self, files: Mapping[str, Path], previous: Generation | None = None) -> Generation:
+        """Merge the hospitals' vector files into the generation after `previous`, and let the hospitals check it."""
+        version, notes = self.merge(files, previous)
+        retraining = []
+        for name in version.hospitals:
+            try:
+                self._require_near_base(name, version)
+            except EvaluationDeclined as declined:
+                notes.append(f"{name} refuses the merged model: {declined.message}")
+            else:
+                retraining.append(name)
+        return Generation(self.store, self.policy, version, retraining, notes)
+
+    def merge(self, files: Mapping[str, Path], previous: Generation | None = None) -> tuple[ModelVersion, list[str]]:
+        """Run the merge Job, again without the vectors that it rejects, and return the version with notes on it."""
+        store = self.store
+        store.import_base(self.base.path)
+        vectors = [self._upload(name, file, previous) for name, file in files.items()]
+        notes: list[str] = []
+        while len(vectors) >= self.policy.spec.trigger.min_hospitals:
+            version = new_version(self.policy, self.base, vectors, previous.version if previous else None)
+            store.write_version(version.name, version.dump())
+            report = build_version(store, version.name)
+            outliers = report["outliers"]
+            if not outliers:
+                store.record_release(version.spec.backbone_id, version.added_vectors)
+                return version, notes + ([describe_untrained(report["untrained"])] if "untrained" in report else [])
+            notes += [
+                f"the vector of {vector.spec.hospital} is quarantined: {outliers[vector.name]}"
+                for vector in vectors
+                if vector.name in outliers
             ]
-        requests = state.training_plan.requests(aggregator.now)
-        retraining = [name for name in evaluating_hospitals if name in requests]
-        for name in evaluating_hospitals:
-            self.send_statistics(aggregator, name, provisional)
-        aggregator.run_until_idle()
-        final = aggregator.releases[-1]
-        notes += _untrained_notes(aggregator.store, final)
-        head = final.status.head
-        if head is not None and head.kind != "hospitals" and self.base.head:
-            notes.append("the head is not refitted from the hospitals' feature statistics")
-        if head is not None and head.note and final.spec.feature_statistics:
-            notes.append(head.note)
-        return Generation(aggregator.store, provisional, final, state, retraining, notes, provisional_notes)
-
-    def start_aggregator(self, store_name: str) -> VirtualAggregator:
-        store = Store(self.folder / "stores" / store_name)
-        return VirtualAggregator(store, PolicyState(self.policy, store.import_base(self.base.path)))
-
-    def upload(self, aggregator: VirtualAggregator, name: str, file: Path, **announcement: Any) -> None:
-        """Send a hospital's vector with its image counts. `announcement` has further fields of the vector's spec."""
-        hospital = self.hospitals[name]
-        aggregator.receive_vector(
-            name, file, sample_count=hospital.sample_count, class_counts=tuple(hospital.class_counts), **announcement
+            vectors = [vector for vector in vectors if vector.name not in outliers]
+        is_short = self.settings.training.epochs or not self.base.recipe.min_steps
+        raise NoModel(
+            "; ".join((*notes, "fewer than two vectors are left to merge")),
+            remedy="leave out --epochs, which turns off the minimum of steps that small hospitals need"
+            if is_short
+            else "check the hospitals' images with `datavector check`",
         )
 
-    def accepts(self, aggregator: VirtualAggregator, name: str, version: ModelVersion) -> bool:
-        """Apply a hospital's limit on the distance of a merged model from the base model."""
-        weights = aggregator.store.weights(version.name)
-        try:
-            require_near_base(self.base, self.vector_path(name), weights, self.settings.privacy.max_update_norm_ratio)
-        except EvaluationDeclined as declined:
-            aggregator.notes.append(f"{name} refuses the merged model: {declined.message}")
-            return False
-        return True
+    def _upload(self, name: str, file: Path, previous: Generation | None) -> DataVector:
+        """Store a vector as the receiver does, with the announcement that the hospital's agent would send."""
+        hospital = self.hospitals[name]
+        sha256 = sha256_file(file)
+        blob = self.store.blob(name, f"sha256:{sha256}")
+        if not blob.is_file():
+            link_or_copy(file, blob)
+        schedule = self.schedule(hospital)
+        generation = previous.number + 1 if previous else 0
+        spec = VectorSpec(
+            hospital=name,
+            base_model_ref=self.base.digest,
+            sequence=generation + 1,
+            artifact=Artifact(digest=f"sha256:{sha256}", size=file.stat().st_size),
+            sample_count=hospital.sample_count,
+            class_counts=tuple(hospital.class_counts),
+            generation=generation,
+            start=previous.version.name if previous else None,
+            training=Training(
+                epochs=schedule.settings.epochs,
+                steps=schedule.total_steps,
+                learning_rate=schedule.settings.learning_rate,
+                noise=self.base.recipe.noise,
+            ),
+        )
+        return DataVector(metadata=Metadata(name=vector_name(name, self.base.digest, sha256)), spec=spec)
 
-    def send_statistics(self, aggregator: VirtualAggregator, name: str, version: ModelVersion) -> None:
-        """Send a hospital's feature statistics of a version, as the receiver requests and stores them."""
-        projection = aggregator.store.load_projection(version.spec.backbone_id)
-        if projection is None or not len(projection) or aggregator.reuse_statistics(name, version.spec.backbone_id):
-            return
-        print_line(f"      feature statistics of {name}")
-        requested = projection[: allowed_dimensions(version.disclosed_sizes[name])]
-        statistics = self.statistics(self.hospitals[name], aggregator.store.weights(version.name), requested)
-        if statistics is not None:
-            aggregator.receive_statistics(name, version.spec.backbone_id, pad(statistics, len(projection)))
-
-
-def _untrained_notes(store: Store, version: ModelVersion) -> list[str]:
-    untrained = (store.report(version.name) or {}).get("untrained")
-    return [describe_untrained(untrained)] if untrained else []
+    def _require_near_base(self, name: str, version: ModelVersion) -> None:
+        weights = self.store.start_weights(version.name)
+        max_ratio = self.settings.privacy.max_update_norm_ratio
+        require_near_base(self.base, self.tuned_weights(name), weights, max_ratio, merges=version.spec.generation + 1)

@@ -17,6 +17,7 @@ from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.training_recipe import MAX_LEARNING_RATE
 from datavector.config import load_settings
 from datavector.errors import UsageError
+from datavector.merge.registry import require_noise_tolerance
 from datavector.utils.console import format_count
 
 PURPOSE = "The result of a simulation on one machine, not for use with patients."
@@ -29,10 +30,7 @@ class RowKind(StrEnum):
     BASE = "base"
     ALONE = "alone"
     SUM = "sum"
-    FIRST = "first"
     MERGED = "merged"
-    ZERO = "zero"
-    RANDOM = "random"
     FED3R = "fed3r"
     FEDAVG = "fedavg"
     POOLED = "pooled"
@@ -84,10 +82,10 @@ def load_agent_settings(config: Path | None, overrides: Mapping[str, Any]) -> Ag
     variables = {name: value for name, value in os.environ.items() if name.startswith(f"{PREFIX}DATA__CONSENT")}
     flags = {**PLACEHOLDER_CONNECTION, **overrides, "data.path": "."}
     settings = load_settings(AgentSettings, config, flags, prefix=PREFIX if variables else "", environment=variables)
-    if settings.privacy.as_guest or not settings.training.enabled:
+    if not settings.training.enabled:
         raise UsageError(
             "with these settings no hospital would train",
-            remedy="remove privacy.dp_max_auroc and training.enabled: they apply to all simulated hospitals",
+            remedy="remove training.enabled: it applies to all simulated hospitals",
         )
     return settings
 
@@ -110,7 +108,9 @@ class PolicyOptions:
         self._parse("unknown").spec.check()
 
     def for_base(self, base: BaseModelFolder) -> MergePolicy:
-        return self._parse(base.digest)
+        policy = self._parse(base.digest)
+        require_noise_tolerance(policy.spec.method.resolve(base.recipe.method).name, base.recipe.noise)
+        return policy
 
     def _parse(self, base_model_ref: str) -> MergePolicy:
         spec = {

@@ -12,11 +12,7 @@ from datavector.apps.simulation.federation import Federation
 from datavector.apps.simulation.inputs.hospital import Hospital, concatenate
 from datavector.apps.simulation.options import RowKind
 from datavector.apps.simulation.report.curves import CurvePoint, save_curve
-from datavector.artifacts.safetensors_io import FloatArray, write_tensors
-from datavector.head.case_pooling import pool_logits
-from datavector.head.linear import LinearHead, fit_bias_offsets
-from datavector.labels import mask_rare_classes
-from datavector.training.head_init import RIDGE_PENALTY
+from datavector.training.head_init import fit_own_head, with_fitted_head
 from datavector.training.train import train
 from datavector.utils.console import ProgressCallback
 
@@ -57,37 +53,20 @@ class PooledTraining:
         return max(federation.total_epochs, math.ceil(passes))
 
     def run(self, on_step: ProgressCallback = lambda _done, _total: None) -> None:
-        """Train or resume training, refit the head, and write `weights`."""
-        base = self.federation.baseline_base
+        """Fit a head, train or resume training, refit the head, and write `weights`."""
+        images = self.hospital.train
         settings = self.federation.settings.training.model_copy(update={"epochs": self.passes})
         checkpoints = self.folder / "training"
-        result = train(base, self.hospital.train, self.hospital.val, settings, checkpoints, on_step=on_step)
+        checkpoints.mkdir(parents=True, exist_ok=True)
+        base = with_fitted_head(self.federation.base, images, settings, checkpoints / "start.safetensors")
+        result = train(base, images, self.hospital.val, settings, checkpoints, on_step=on_step)
         epochs = self.federation.total_epochs  # all curves share this axis
         points = [
             CurvePoint.from_report(report, RowKind.POOLED, "all", 0, epochs * report.epoch / report.epochs)
             for report in result.history
         ]
         save_curve(self.curve, points)
-        tensors = result.tensors(base) | self._refit_head(result.weights)
-        layout = base.trainable_layout
-        write_tensors(self.weights, layout, (tensors[spec.name] for spec in layout.tensors), mode=0o600)
+        self.federation.write_with_head(
+            self.weights, result.weights, fit_own_head(base, result.weights, images, settings)
+        )
         shutil.rmtree(checkpoints)
-
-    def _refit_head(self, weights: Path) -> dict[str, FloatArray]:
-        """Fit a class-balanced ridge head, shrunk towards the trained one, and return its tensors.
-
-        Unlike the aggregator, it has all dimensions of the features, and so takes the penalty that hospitals use there.
-        """
-        base = self.federation.base
-        if not base.head:
-            return {}
-        classes = base.classes
-        images = self.hospital.train
-        features = self.federation.evaluator.outputs(weights, images).features.numpy()
-        labels = mask_rare_classes(images.labels.numpy(), len(classes))
-        with base.open_weights(weights) as file:
-            head = LinearHead.read(file, base).fit(features, labels, images.case_sizes, penalty=RIDGE_PENALTY)
-        if classes.is_case_level:
-            logits = pool_logits(head.logits(features), images.case_sizes, is_multilabel=classes.is_multilabel)
-            head = head.with_bias_offsets(fit_bias_offsets(logits, labels, classes.softmax_size))
-        return head.tensors(base)

@@ -6,9 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-import numpy as np
 import torch
-from numpy.typing import NDArray
 
 from agent.data.splits import all_for_testing, split_for_training
 from agent.settings import AgentSettings
@@ -63,10 +61,6 @@ class Hospital:
 
     def can_train(self, base: BaseModelFolder, min_patients: int) -> bool:
         return ImageDataset(self.train.records, base.classes).can_train(min_patients)
-
-    @property
-    def disclosed_classes(self) -> NDArray[np.bool_]:
-        return np.array(self.class_counts) > 0
 
 
 def decode(owner: str, images: ImageDataset, base: BaseModelFolder, cache: Path) -> DecodedImages:

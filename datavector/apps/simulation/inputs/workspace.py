@@ -15,8 +15,7 @@ from typing import Any
 
 from agent.data.splits import all_for_testing
 from agent.settings import AgentSettings
-from aggregator.resources.version import ModelVersion
-from aggregator.store.files import Store
+from agent.training.limits import describe_base_obstacle
 from datavector.apps.simulation.evaluator import Evaluator
 from datavector.apps.simulation.federation import Federation
 from datavector.apps.simulation.inputs.hospital import Hospital, check, decode
@@ -41,8 +40,15 @@ from datavector.utils.open_files import raise_open_file_limit
 
 INPUTS_FILE = "inputs.json"
 VERSION_KEY = "DataVector version"
-FOLDER_VERSION = ["0", "18"]  # the last release that changed what the working folder's files mean
-RESULT_FILES = ("*/vectors/*", "*/logits/*", "*/fedavg/*/round-*", "*/pooled/*/weights.*", "results.json")
+FOLDER_VERSION = ["0", "23"]  # the last release that changed what the working folder's files mean
+RESULT_FILES = (
+    "*/vectors/*",
+    "*/alone/*.safetensors",
+    "*/logits/*",
+    "*/fedavg/*/round-*",
+    "*/pooled/*/weights.*",
+    "results.json",
+)
 
 
 def prepare_folder(folder: Path, partition: Partition, options: Mapping[str, Any]) -> None:
@@ -58,9 +64,6 @@ def prepare_folder(folder: Path, partition: Partition, options: Mapping[str, Any
     inputs = json.loads(json.dumps(described, default=str))
     path = folder.parent / INPUTS_FILE
     earlier = json.loads(path.read_bytes()) if path.is_file() else {}
-    is_of_0_17 = earlier.get(VERSION_KEY) == ["0", "17"]
-    if is_of_0_17:
-        earlier[VERSION_KEY] = FOLDER_VERSION
     if any(file for pattern in RESULT_FILES for file in folder.parent.glob(pattern)):
         changed = sorted(name for name in inputs.keys() | earlier.keys() if inputs.get(name) != earlier.get(name))
         if changed:
@@ -70,34 +73,8 @@ def prepare_folder(folder: Path, partition: Partition, options: Mapping[str, Any
             )
     elif earlier != inputs:
         shutil.rmtree(folder, ignore_errors=True)  # no results yet: say, the last run failed on bad input
-    if is_of_0_17:
-        _set_pooled_training_aside(folder)
     folder.mkdir(parents=True, exist_ok=True)
     write_json(path, inputs)
-
-
-def require_same_splits(federation: Federation) -> None:
-    """Reject a folder whose models were trained on other images. Releases differ in how they split duplicate images."""
-    store = Store(federation.folder / "stores" / "default", read_only=True)
-    for version in store.versions():
-        for vector in ModelVersion.parse(store.read_version(version), unknown="ignore").spec.inputs:
-            hospital = federation.hospitals.get(vector.hospital)
-            count = hospital.sample_count if hospital else 0
-            if count != vector.sample_count:
-                raise UsageError(
-                    f"{federation.folder.parent} holds a simulation in which {vector.hospital} has trained on "
-                    f"{vector.sample_count} {federation.base.classes.unit}s, and this version's split gives it {count}",
-                    remedy="give another folder with --output, or remove this one",
-                )
-
-
-def _set_pooled_training_aside(folder: Path) -> None:
-    """Version 0.17 gave this baseline fewer steps than the models that it is compared with."""
-    for logits in folder.glob("logits/Pooled training,*"):
-        logits.unlink()
-    if (folder / "pooled").is_dir():
-        kept = (folder / "pooled").rename(folder / "pooled-0.17")
-        print_line(f"pooled training now takes more steps, so that of version 0.17 is not used; it is kept in {kept}")
 
 
 def _fingerprint(partition: Partition) -> str:
@@ -156,7 +133,6 @@ def create_base_model(
             manifest_options=options,
             seed=training.seed,
             device=training.device,
-            precision=training.precision,
             **network,
         )
 
@@ -199,9 +175,8 @@ def notes_on_training(federation: Federation, generations: int | None) -> list[s
     """Return warnings about hospitals that cannot train, and about requested generations that cannot run."""
     shortage = describe_training_minimum(federation.base.classes, federation.settings.privacy.min_class_size)
     notes = [f"{name} cannot train, and uploads no vector: {shortage}" for name in federation.untrained]
+    if obstacle := describe_base_obstacle(federation.settings, federation.base):
+        notes.append(f"real agents would not train: {obstacle}")
     if generations is not None and federation.last_generation < generations:
-        reason = (
-            "the agents' settings, such as training.max_generation," if federation.base.trained else "such networks"
-        )
-        notes.append(f"the last generation is {federation.last_generation}, as {reason} allow no further retraining")
+        notes.append(f"the last generation is {federation.last_generation}, as training.max_generation allows no more")
     return notes

@@ -12,7 +12,7 @@ from datavector.artifacts.safetensors_io import FloatArray
 from datavector.evaluation.patient_counts import MIN_CLASS_PATIENTS, PatientEvaluation, evaluate_logits
 from datavector.personalisation.choice import Choice, HeldOut, find_trained_classes
 from datavector.release.graph.ensemble import holds_two_networks
-from datavector.release.lineage import has_provisional_head, read_description
+from datavector.release.lineage import read_description
 from datavector.release.pooled_results import add_hospital_results, evaluate_reference_set
 
 
@@ -20,10 +20,10 @@ def personalised_logits(federation: Federation, generation: Generation) -> Float
     """Return the test logits. Where an agent would serve the release's scores, they are the release's."""
     evaluator = federation.evaluator
     classes = federation.base.classes
-    release = generation.store.release(generation.final.name)
+    release = generation.release
     description = read_description(release)
     logits = evaluator.test_logits(generation.weights)
-    if classes.is_case_level or has_provisional_head(description) or not holds_two_networks(release, federation.base):
+    if classes.is_case_level or not holds_two_networks(release, federation.base):
         return logits
     tests = {}
     for name, hospital in federation.hospitals.items():
@@ -36,7 +36,7 @@ def personalised_logits(federation: Federation, generation: Generation) -> Float
             samples.labels,
             samples.patients,
             logits[indices],
-            evaluator.outputs(federation.local_model(federation.vector_path(name)), images).logits.numpy(),
+            evaluator.outputs(federation.own_model(name), images).logits.numpy(),
             find_trained_classes(classes, hospital.class_counts),
             # The scores depend only on whether there is a detector.
             release_abstains=np.zeros(len(indices), dtype=np.bool_) if description.get("hasOodDetector") else None,

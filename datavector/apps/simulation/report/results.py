@@ -29,7 +29,7 @@ FORMAT = "datavector-simulation/1"
 METRIC_TITLES = {"accuracy": "Accuracy", "balanced_accuracy": "Balanced accuracy", "auroc": "AUROC"}
 STRATIFIED_TITLES = {AUROC_WITHIN: "AUROC within hospitals", **METRIC_TITLES, "auroc": "Pooled AUROC"}
 TEXT_WIDTH = 116
-BASELINES = (RowKind.ZERO, RowKind.FED3R, RowKind.FEDAVG, RowKind.POOLED)  # subtracted from the merged model
+BASELINES = (RowKind.FED3R, RowKind.FEDAVG, RowKind.POOLED)  # subtracted from the merged model
 
 
 class Uploads(NamedTuple):
@@ -117,7 +117,6 @@ class TimedRelease(NamedTuple):
     time: timedelta
     row: Row
     vectors: Sequence[int]
-    has_final_head: bool
     is_served: bool
 
 
@@ -144,7 +143,6 @@ class Timeline:
             [
                 format_time(release.time),
                 " + ".join(map(str, release.vectors)),
-                "final" if release.has_final_head else "provisional",
                 "yes" if release.is_served else "no",
                 *map(format_estimate, _estimates(release.row).values()),
             ]
@@ -157,7 +155,7 @@ class Timeline:
         return [
             Table(
                 "Every release of the schedule, with its vectors by generation. In %, with 95% confidence intervals:",
-                ["Time", "Vectors", "Head", "Served", *metric_titles],
+                ["Time", "Vectors", "Served", *metric_titles],
                 releases,
             ),
             Table(
@@ -173,7 +171,6 @@ class Timeline:
                 "version": release.row.model,
                 "minutes": release.time // timedelta(minutes=1),
                 "vectors": [*release.vectors],
-                "final_head": release.has_final_head,
                 "served": release.is_served,
                 **_to_json(_estimates(release.row)),
             }

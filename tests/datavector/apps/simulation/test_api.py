@@ -4,7 +4,6 @@ import json
 import os
 import resource
 import shutil
-from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -12,60 +11,29 @@ import pytest
 from PIL import Image
 
 import datavector
-from aggregator.store.files import Store
 from datavector.apps.simulation.federation import Federation
-from datavector.apps.simulation.inputs import hospital as hospital_module
 from datavector.artifacts.base_model import BaseModelFolder
-from datavector.artifacts.local_layers import withhold_local_layers
-from datavector.errors import DataError, GpuBusy, ReleaseError, UsageError
-from datavector.utils.fs import sha256_file
+from datavector.artifacts.vector import open_vector, write_vector
+from datavector.artifacts.vector_noise import noise_scales
+from datavector.errors import ConfigError, DataError, GpuBusy, ReleaseError, UsageError
+from tests.datavector.apps.simulation.conftest import HOSPITALS
 from tests.datavector.apps.simulation.report.reference_auroc import auroc_by_pairs
 from tests.datavector.inference.raw_predictions import predict, top_label
-from tests.datavector.training.dinov2 import ARCHITECTURE, register_tiny_dinov2
-from tests.files.graph_cache import write_graph_cached
 from tests.integration.conftest import draw_images
-
-HOSPITALS = ("north", "south")
-TINY_MODEL_OPTIONS = {"architecture": ARCHITECTURE, "weights": "random", "size": 42, "epochs": 1}
-
-
-@pytest.fixture(scope="module")
-def images(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("images")
-    for seed, name in enumerate((*HOSPITALS, "test", "aggregator")):
-        draw_images(folder / name, seed=seed, images=30 if name in HOSPITALS else 12)
-    return folder
-
-
-@pytest.fixture
-def simulate(images, tmp_path, monkeypatch):
-    register_tiny_dinov2(monkeypatch)
-    monkeypatch.setattr("datavector.base_creation.create_and_warm_start.write_graph", write_graph_cached)
-
-    def run(data=tuple(images / name for name in HOSPITALS), **options):
-        return datavector.simulate(
-            data, **{"test": images / "test", "output": tmp_path / "out", **TINY_MODEL_OPTIONS, **options}
-        )
-
-    return run
 
 
 def test_simulate_reports_default_rows_and_release_reproduces_merged_accuracy(simulate, images, tmp_path):
     result = simulate(reference_images=str(images / "aggregator"))
-    kinds = ["base", "alone", "alone", "sum", "first", "merged", "merged", "zero", "random", "fed3r", "pooled"]
+    kinds = ["base", "alone", "alone", "sum", "merged", "merged", "fed3r", "pooled"]
     assert [row.kind for row in result.rows] == kinds
-    assert [row.uploads and row.uploads.times for row in result.rows] == [0, 0, 0, 1, 1, 1, 2, None, None, None, None]
+    assert [row.uploads and row.uploads.times for row in result.rows] == [0, 0, 0, 1, 1, 2, None, None]
     base = BaseModelFolder.load(tmp_path / "out/work/base")
     parameters = sum(np.prod(spec.shape) for spec in base.trainable_layout.tensors)
     assert result.merged.uploads.megabytes == pytest.approx(2 * 4 * parameters / 1e6, rel=0.1)
 
-    store = Store(tmp_path / "out/work/stores/default")
-    heads = {store.report(name)["head"]["kind"] for name in store.versions()}
-    assert heads == {"site", "hospitals"}
-    first, final = (
-        np.load(tmp_path / f"out/work/logits/{name}.npy") for name in ("First release", "Merged, generation 0")
-    )
-    assert not np.allclose(first, final)
+    inputs = json.loads((result.release / "release.json").read_bytes())["inputs"]
+    training = {"epochs": 1, "steps": 4, "learningRate": base.recipe.learning_rate, "noise": base.recipe.noise}
+    assert [entry["training"] for entry in inputs] == [training] * 4
 
     with (tmp_path / "out/training.csv").open(encoding="utf-8") as file:
         curves = [(line["method"], line["hospital"], line["round"], line["epoch"]) for line in csv.DictReader(file)]
@@ -80,36 +48,56 @@ def test_simulate_reports_default_rows_and_release_reproduces_merged_accuracy(si
 
     saved = json.loads((tmp_path / "out/results.json").read_bytes())
     best = max(result[f"{name} alone"].accuracy.value for name in HOSPITALS)
-    assert saved["rows"][6]["minus_best_hospital"]["accuracy"]["value"] == pytest.approx(accuracy - best, abs=1e-5)
+    assert saved["rows"][5]["minus_best_hospital"]["accuracy"]["value"] == pytest.approx(accuracy - best, abs=1e-5)
     assert (tmp_path / "out/results.txt").read_text(encoding="utf-8") == f"{result}\n"
     assert (tmp_path / "out/results.png").read_bytes().startswith(b"\x89PNG")
 
 
-@pytest.mark.parametrize(("older_agents", "is_merged"), [(("north",), False), (HOSPITALS, True)])
-def test_last_block_is_merged_only_if_all_agents_upload_it_as_older_versions_do(
-    simulate, images, tmp_path, monkeypatch, older_agents, is_merged
-):
-    def upload(path, base, tuned):
-        return tuned if path.name.startswith(older_agents) else withhold_local_layers(path, base, tuned)
+def test_vectors_have_the_recipes_noise_and_the_papers_sum_has_none(simulate, tmp_path):
+    simulate(rows="sum", noise=0.5, learning_rate=1e-6, augmentation={"degrees": 3})
+    work = tmp_path / "out/work"
+    base = BaseModelFolder.load(work / "base")
+    assert (base.recipe.learning_rate, base.recipe.augmentation.degrees) == (1e-6, 3)
+    name, scale = next(iter(noise_scales(base).items()))
+    with open_vector(work / "vectors/north.0.safetensors", base) as vector:
+        assert vector.read(name).std() == pytest.approx(scale, rel=0.1)
+    with base.open() as pretrained, base.open_weights(work / "sum.safetensors") as summed:
+        assert 0 < np.abs(summed.read(name) - pretrained.read(name)).max() < 1e-5  # two hospitals' four steps
 
-    monkeypatch.setattr("datavector.apps.simulation.federation.withhold_local_layers", upload)
-    simulate(reference_images=images / "aggregator", rows=["merged"], generations=0)
-    (folder,) = (path.parent for path in (tmp_path / "out").glob("*/stores"))
-    base = BaseModelFolder.load(folder / "base")
-    store = Store(folder / "stores/default")
-    with base.open() as pretrained, base.open_weights(store.weights(min(store.versions()))) as merged:
-        names = [f"encoder.layers.encoder_layer_{block}.mlp.3.weight" for block in (1, 2)]
-        assert [not np.array_equal(merged.read(name), pretrained.read(name)) for name in names] == [True, is_merged]
+
+def test_note_says_that_real_agents_would_decline_too_little_noise(simulate):
+    notes = simulate(rows="base", noise=0.01, settings={"privacy.min_noise": 0.02}).notes
+    assert [note for note in notes if "privacy.min_noise" in note] != []
+
+
+def test_method_that_the_noise_ruins_is_refused_before_training(simulate, tmp_path):
+    with pytest.raises(ConfigError, match="noise"):
+        simulate(rows="merged", method="sum", noise=0.08)
+    assert not list((tmp_path / "out").glob("work/vectors/*"))
+
+
+def test_quarantined_vector_is_left_out_and_its_hospital_does_not_retrain(simulate, images, tmp_path):
+    draw_images(tmp_path / "west", seed=7, images=30)
+    data = [*(images / name for name in HOSPITALS), tmp_path / "west"]
+    simulate(data, rows="sum")
+    base = BaseModelFolder.load(tmp_path / "out/work/base")
+    with base.open() as pretrained:
+        untrained = {name: pretrained.read(name) for name in base.trainable_layout.by_name}
+    write_vector(tmp_path / "out/work/vectors/west.0.safetensors", base, untrained, b"secret")
+    result = simulate(data, rows="merged")
+    assert [note for note in result.notes if "the vector of west is quarantined" in note] != []
+    inputs = json.loads((result.release / "release.json").read_bytes())["inputs"]
+    assert sorted(entry["hospital"] for entry in inputs) == ["north", "north", "south", "south"]
 
 
 def test_progress_names_the_steps_that_min_steps_gives(simulate, capsys):
     simulate(rows="alone", epochs=None, min_steps=60)  # the epochs alone give 48
-    assert "Training: north (60 steps)" in capsys.readouterr().out
+    assert "Training: north alone (60 steps)" in capsys.readouterr().out
 
 
-def test_epochs_and_min_steps_exclude_each_other(simulate):
+def test_hospitals_epochs_and_min_steps_exclude_each_other(simulate):
     with pytest.raises(UsageError, match="would turn --min-steps off"):
-        simulate(epochs=10, min_steps=800)
+        simulate(settings={"training.epochs": 10}, min_steps=800)
 
 
 def test_only_predictions_and_work_name_patients(simulate, images, tmp_path, capsys):
@@ -139,7 +127,7 @@ def test_interrupted_simulation_resumes_and_rejects_changed_settings(simulate, t
     with monkeypatch.context() as patch:
         patch.setattr(Federation, "train", interrupt_at_south)
         with pytest.raises(KeyboardInterrupt):
-            simulate(rows="alone")
+            simulate(rows="sum")
     vectors = tmp_path / "out/work/vectors"
     mtime = (vectors / "north.0.safetensors").stat().st_mtime_ns
 
@@ -147,29 +135,8 @@ def test_interrupted_simulation_resumes_and_rejects_changed_settings(simulate, t
     assert [row.model for row in result.rows] == ["north alone", "south alone", "Merged, generation 0"]
     assert sorted(path.name for path in vectors.iterdir()) == ["north.0.safetensors", "south.0.safetensors"]
     assert (vectors / "north.0.safetensors").stat().st_mtime_ns == mtime
-    with pytest.raises(UsageError, match="differs in: settings"):
+    with pytest.raises(UsageError, match="differs in: base model"):
         simulate(rows="alone", epochs=2)
-
-
-def test_repeated_simulation_keeps_its_model_if_statistics_come_out_otherwise(simulate, tmp_path, monkeypatch):
-    simulate(rows="merged", generations=0)
-    exported = (tmp_path / "out/model.onnx").read_bytes()
-    monkeypatch.setattr(Federation, "statistics", lambda *_: None)
-    simulate(rows="merged", generations=0)
-    assert (tmp_path / "out/model.onnx").read_bytes() == exported
-
-
-def test_folder_whose_hospitals_were_split_otherwise_is_refused(simulate, monkeypatch):
-    simulate(rows="merged", generations=0)
-    split = hospital_module.split_for_training
-
-    def without_first_image(images, *arguments):
-        assigned = split(images, *arguments)
-        return replace(assigned, records=assigned.subset("train").records[1:])
-
-    monkeypatch.setattr(hospital_module, "split_for_training", without_first_image)
-    with pytest.raises(UsageError, match="has trained on"):
-        simulate(rows="merged,pooled", generations=0)
 
 
 def test_simulation_raises_the_limit_of_open_files(simulate):
@@ -182,26 +149,12 @@ def test_simulation_raises_the_limit_of_open_files(simulate):
         resource.setrlimit(resource.RLIMIT_NOFILE, limits)
 
 
-def mark_version(folder, minor):
-    inputs = json.loads((folder / "inputs.json").read_text())
-    (folder / "inputs.json").write_text(json.dumps(inputs | {"DataVector version": ["0", minor]}))
-
-
 def test_folder_of_a_version_with_another_method_is_not_resumed(simulate, tmp_path):
     simulate(rows="base")
-    mark_version(tmp_path / "out", "16")
+    path = tmp_path / "out/inputs.json"
+    path.write_text(json.dumps(json.loads(path.read_text()) | {"DataVector version": ["0", "18"]}))
     with pytest.raises(UsageError, match="differs in: DataVector version"):
         simulate(rows="base")
-
-
-def test_folder_of_0_17_repeats_only_its_pooled_training(simulate, tmp_path):
-    simulate(rows="merged,pooled", generations=0)
-    work = tmp_path / "out/work"
-    pooled = {*work.glob("pooled/*/weights.*"), *work.glob("logits/Pooled*")}
-    times = {path: path.stat().st_mtime_ns for path in (*pooled, *work.glob("vectors/*"))}
-    mark_version(tmp_path / "out", "17")
-    simulate(rows="merged,pooled", generations=0)
-    assert {path for path, time in times.items() if path.stat().st_mtime_ns != time} == pooled != set()
 
 
 def test_notes_report_test_set_leakage_untrainable_hospital_and_capped_generations(simulate, images, tmp_path):
@@ -250,10 +203,10 @@ def test_simulate_supports_multilabel_and_case_level_labels(simulate, images, tm
                 if "task" in label_options and label == "nevus":
                     label = "No Finding"
                 writer.writerow((image, label, f"{name}-{label}-{int(image.stem) // 2}", name))
-    result = simulate(manifest, test=None, rows="merged,zero,pooled", rounds=2, generations=0, **label_options)
+    result = simulate(manifest, test=None, rows="merged,fed3r,pooled", rounds=2, generations=0, **label_options)
     assert 0.15 <= result.test_patients / 90 <= 0.45  # a fifth of each class; with findings, also of their absence
     assert result.test_images == result.test_patients * (1 if "images_per_case" in label_options else 2)
-    assert [row.kind for row in result.rows] == ["merged", "zero", "fedavg", "pooled"]
+    assert [row.kind for row in result.rows] == ["merged", "fed3r", "fedavg", "pooled"]
     assert all(row.auroc.value > 0.7 for row in result.rows if row.kind != "fedavg")  # it has too few steps
 
 
@@ -264,6 +217,7 @@ def test_simulate_supports_multilabel_and_case_level_labels(simulate, images, tm
         {"method": "average"},
         {"policy": "A B"},
         {"epochs": -1},
+        {"noise": -1},
         {"rounds": 0},
         *({"fedavg_learning_rate": rate} for rate in (0, -1e-5, 2.5, float("nan"), "1e-5")),
     ],
@@ -364,7 +318,7 @@ def test_failed_merge_becomes_a_note_unless_it_is_the_only_row(simulate, monkeyp
         attempts.append(version)
         raise ReleaseError("the logits are constant", remedy="train again")
 
-    monkeypatch.setattr("datavector.apps.simulation.virtual_aggregator.build_version", fail)
+    monkeypatch.setattr("datavector.apps.simulation.federation.build_version", fail)
     result = simulate(rows="alone,merged,sum")
     assert [row.kind for row in result.rows] == ["alone", "alone", "sum"]
     assert "Merged, generation 1 is missing: the logits are constant; train again" in result.notes
@@ -379,10 +333,10 @@ def test_finished_rows_are_saved_before_another_error_is_raised(simulate, tmp_pa
 
     monkeypatch.setattr(Federation, "train", fail)
     with pytest.raises(GpuBusy):
-        simulate(rows="base,alone")
+        simulate(rows="base,sum")
     saved = json.loads((tmp_path / "out/results.json").read_bytes())
     assert [row["kind"] for row in saved["rows"]] == ["base"]
-    assert any(note.startswith("north alone is missing") for note in saved["notes"])
+    assert any(note.startswith("Plain sum (the paper) is missing") for note in saved["notes"])
 
 
 def test_simulate_accepts_tilde_paths_on_file_system_without_locks_modes_or_links(
@@ -400,29 +354,6 @@ def test_simulate_accepts_tilde_paths_on_file_system_without_locks_modes_or_link
     assert result.release == tmp_path / "runs/first/release"
     (prediction,) = datavector.load_release("~/runs/first/release", unsigned=True).classify("~/north/nevus/00.png")
     assert prediction["status"] != "failed"
-
-
-def test_schedule_with_equal_timings_ends_with_the_lock_step_model(simulate, images):
-    result = simulate(rows="merged", reference_images=images / "aggregator", schedule="north=30m")
-    last = result.timeline.releases[-1]
-    assert (last.vectors, last.has_final_head, last.is_served) == ([2, 2], True, True)
-    [weights] = result.release.parent.glob(f"work/stores/schedule-*/versions/{last.row.model}/weights.safetensors")
-    assert sha256_file(weights) == json.loads((result.release / "release.json").read_bytes())["weights_sha256"]
-    assert [cost.trainings for cost in result.timeline.hospitals] == [2, 2]
-
-
-@pytest.mark.parametrize(("expect_members", "trainings"), [(False, [4, 3, 2]), (True, [2, 2, 2])])
-def test_schedule_reports_a_late_joiner_and_resumes(simulate, images, tmp_path, monkeypatch, expect_members, trainings):
-    draw_images(tmp_path / "west", seed=7, images=30)
-    data = [*(images / name for name in HOSPITALS), tmp_path / "west"]
-    options = {"rows": "base", "schedule": "west=@10h", "expect_members": expect_members}
-    result = simulate(data, **options)
-    timeline = json.loads((tmp_path / "out/results.json").read_bytes())["timeline"]
-    assert [hospital["trainings"] for hospital in timeline["hospitals"]] == trainings
-    assert [release["vectors"] for release in timeline["releases"] if release["served"]][-1] == [3, 3]
-    assert "3 + 3" in str(result)
-    monkeypatch.setattr("datavector.apps.simulation.federation.train", None)
-    assert str(simulate(data, **options)) == str(result)
 
 
 @pytest.mark.parametrize(

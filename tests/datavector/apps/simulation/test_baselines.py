@@ -7,6 +7,7 @@ import pytest
 import torch
 
 from datavector.apps.simulation import fedavg
+from datavector.apps.simulation.alone import alone_weights
 from datavector.apps.simulation.evaluator import Evaluator
 from datavector.apps.simulation.experiment import Experiment
 from datavector.apps.simulation.fedavg import FedAvg, average_weights
@@ -15,7 +16,7 @@ from datavector.apps.simulation.inputs.hospital import Hospital
 from datavector.apps.simulation.options import FedAvgOptions, PolicyOptions, RowKind, load_agent_settings
 from datavector.apps.simulation.pooled import PooledTraining
 from datavector.apps.simulation.report.curves import load_curve
-from datavector.artifacts.training_recipe import Mode
+from datavector.artifacts.training_recipe import TRAINED_HEAD_RATE_FACTOR
 from datavector.data import ImageDataset, ManifestOptions
 from datavector.training.lr_schedule import BatchSchedule, warmup_cosine_lr
 from datavector.training.settings import RoundSettings, TrainSettings
@@ -109,7 +110,7 @@ def test_fedavg_clients_train_the_averaged_head_after_the_first_round(federation
     with base.open_weights(run.weights(1)) as file:
         start = file.read(f"{base.head}.weight")
     change = np.abs(run.train_client("south", 2).tensors(base)[f"{base.head}.weight"] - start).max()
-    assert 0 < change < 2 * base.recipe.learning_rate * base.recipe.head_rate_factor  # two steps of AdamW
+    assert 0 < change < 2 * base.recipe.learning_rate * TRAINED_HEAD_RATE_FACTOR  # two steps of AdamW
 
 
 def test_interrupted_fedavg_resumes_in_its_round_with_identical_weights(federation, tmp_path, monkeypatch):
@@ -152,15 +153,10 @@ def test_pooled_training_has_the_steps_of_fedavg(federation, min_steps, steps):
     assert steps <= PooledTraining(federation).passes * steps_per_pass < steps + steps_per_pass
 
 
-def test_baselines_are_not_weakened_by_a_low_rank_head(federation, tmp_path):
-    def train_baselines(mode):
-        base = replace(federation.base, recipe=replace(federation.base.recipe, mode=mode))
-        variant = replace(federation, base=base, folder=tmp_path / mode)
-        pooled = PooledTraining(variant)
-        pooled.run()
-        Experiment(variant).run([RowKind.ALONE])
-        logits = [path.read_bytes() for path in sorted(variant.folder.glob("logits/* alone.npy"))]
-        assert len(logits) == len(SIZES)
-        return logits, pooled.weights.read_bytes(), FedAvg(variant, FedAvgOptions(rounds=1)).run().read_bytes()
-
-    assert train_baselines(Mode.LOW_RANK_HEAD) == train_baselines(Mode.FULL_RANK_HEAD)
+def test_hospital_alone_has_a_head_of_its_own(federation):
+    base = federation.base
+    assert base.fixed_tensors
+    Experiment(federation).run([RowKind.ALONE])
+    images = federation.hospitals["south"].train
+    logits = federation.evaluator.outputs(alone_weights(federation, "south"), images).logits.numpy()
+    assert np.mean(logits.argmax(axis=1) == images.labels.numpy()) > 0.9  # the shared head is random
