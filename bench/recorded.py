@@ -3,7 +3,8 @@
     python -m bench.recorded DATA/knee --add out/knee    # a simulation's rows, from its predictions.csv
     python -m bench.recorded DATA/knee --recipe RECIPE   # the matrix, the verdict and the other tables
 
-Rows may come from separate runs, which must have the default settings. Another seed gets the folder RECIPE-seed-N.
+Rows may come from separate runs, which must have the default settings, but for the precision. Another seed
+gets the folder RECIPE-seed-N. The folders RECIPE-0.22.0 hold the models of that version's method.
 Personalised models, FedAvg and pooled training are added only from a run with one retraining.
 The files hold no labels; those are read from the data set.
 """
@@ -21,11 +22,10 @@ from pathlib import Path
 import numpy as np
 
 from bench.common.cli import create_parser
-from datavector.apps.simulation.experiment import PLAIN_SUM, POOLED_TRAINING, ZERO_VECTORS, alone_name, merged_name
+from datavector.apps.simulation.experiment import FED3R, PLAIN_SUM, POOLED_TRAINING, alone_name, merged_name
 from datavector.apps.simulation.federation import Federation
-from datavector.apps.simulation.inputs.partition import Sources, read_partition
-from datavector.apps.simulation.inputs.workspace import INPUTS_FILE, load_federation
-from datavector.apps.simulation.options import FedAvgOptions, PolicyOptions, RowKind, load_agent_settings
+from datavector.apps.simulation.inputs.workspace import INPUTS_FILE
+from datavector.apps.simulation.options import FedAvgOptions, PolicyOptions, RowKind
 from datavector.apps.simulation.report.chart import draw_chart
 from datavector.apps.simulation.report.cross_site import PERSONALISED, CrossSite, ModelLogits
 from datavector.apps.simulation.report.results import Row, SimulationResult
@@ -33,21 +33,20 @@ from datavector.apps.simulation.report.verdict import with_verdict
 from datavector.apps.simulation.report.within_hospitals import StratifiedSamples
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.safetensors_io import FloatArray
+from datavector.artifacts.vector_noise import default_min_noise
+from datavector.backbones.dinov2 import DINOV2_CONFIGS
 from datavector.data.predictions_csv import PREDICTIONS_FILE, write_predictions
 from datavector.evaluation.patient_ids import PatientIds
 from datavector.labels import LABEL_SEPARATOR
 
 RESULTS = Path(__file__).with_name("results")
 FEDAVG = FedAvgOptions(rounds=10, learning_rate=2.5e-5).title
-SPLITS_FILE = "splits.csv"
-FULL_HEAD = "Head in all dimensions"  # see bench.models.full_head
 SHARED_MODELS = {
-    ZERO_VECTORS: RowKind.ZERO,
+    FED3R: RowKind.FED3R,
     PLAIN_SUM: RowKind.SUM,
     merged_name(0): RowKind.MERGED,
     merged_name(1): RowKind.MERGED,
     PERSONALISED: None,
-    FULL_HEAD: RowKind.FED3R,
     FEDAVG: RowKind.FEDAVG,
     POOLED_TRAINING: RowKind.POOLED,
 }
@@ -65,14 +64,14 @@ class Recording:
     Attributes:
         models: by name.
         classes: the names of the classes or findings.
-        first_vectors: by hospital, the logits of its first vector's network, which is a part of its personalised model.
+        own_models: by hospital, the logits of its own model, which is a part of its personalised model.
         manifest: the rows of the data set.
     """
 
     test: StratifiedSamples
     models: Mapping[str, ModelLogits]
     classes: Sequence[str] = ()
-    first_vectors: Mapping[str, FloatArray] = field(default_factory=dict)
+    own_models: Mapping[str, FloatArray] = field(default_factory=dict)
     manifest: Sequence[Mapping[str, str]] = ()
 
     @property
@@ -88,14 +87,14 @@ class Recording:
     @classmethod
     def load(cls, data: Path, recipe: str | None) -> Recording:
         folder = _recipe_folder(data, recipe)
-        rows = _read_manifest(data, folder)
+        rows = [{"patient": row["file"], **row} for row in read_table(data / "manifest.csv")]
         samples = [row for row in rows if row["split"] == "test"]
         is_multilabel = any(LABEL_SEPARATOR in row["label"] for row in rows)
         hospitals = sorted({row["hospital"] for row in rows} - {""})
         owners = {alone_name(name): name for name in hospitals}
         kinds = dict.fromkeys(owners, RowKind.ALONE) | SHARED_MODELS
         logits = {}
-        for model in (*kinds, *map(first_vector_name, hospitals)):
+        for model in (*kinds, *map(own_model_name, hospitals)):
             path = folder / _file_name(model)
             if not path.is_file():
                 continue
@@ -112,12 +111,12 @@ class Recording:
         }
         if not models:
             raise SystemExit(f"{folder} has no known model; add some with --add")
-        first_vectors = {name: logits[model] for name in hospitals if (model := first_vector_name(name)) in logits}
-        return cls(_test_set(samples, classes, is_multilabel=is_multilabel), models, classes, first_vectors, rows)
+        own_models = {name: logits[model] for name in hospitals if (model := own_model_name(name)) in logits}
+        return cls(_test_set(samples, classes, is_multilabel=is_multilabel), models, classes, own_models, rows)
 
 
-def first_vector_name(hospital: str) -> str:
-    return f"{hospital}, first vector"
+def own_model_name(hospital: str) -> str:
+    return f"{hospital}, own model"
 
 
 def main() -> None:
@@ -148,9 +147,10 @@ def add_models(simulation: Path, predictions: Path, data: Path) -> str:
     if not predictions.is_file():
         raise SystemExit(f"{predictions} is missing; give a simulation that has ended, without --no-predictions")
     inputs = json.loads((simulation / INPUTS_FILE).read_bytes())
-    seed = 0
-    if inputs["settings"].get("training", {}).keys() == {"seed"}:
-        seed = inputs["settings"].pop("training")["seed"]
+    training = inputs["settings"].get("training", {})
+    seed = training.get("seed", 0)
+    if training.keys() <= {"seed", "precision"}:
+        inputs["settings"].pop("training", None)
     for name, default in DEFAULT_INPUTS.items():
         if inputs[name] != default:  # the recipe's name does not tell it from the default
             raise SystemExit(f"{simulation} has the {name} {inputs[name]}; simulate with the default {name}")
@@ -173,40 +173,22 @@ def add_models(simulation: Path, predictions: Path, data: Path) -> str:
 
 
 def recipe_name(base: BaseModelFolder) -> str:
-    return f"{base.input.size}px-{base.recipe.epochs}-epochs-{base.recipe.min_steps}-steps"
+    """Name a base model by its size and training length, and by its network and noise if they are not the default."""
+    name = f"{base.input.size}px-{base.recipe.epochs}-epochs-{base.recipe.min_steps}-steps"
+    if base.architecture not in DINOV2_CONFIGS:
+        name = f"{Path(base.architecture).stem}-{name}"
+    return name if base.recipe.noise == default_min_noise(base) else f"{name}-noise-{base.recipe.noise}"
 
 
 def write_probabilities(
     folder: Path, model: str, labels: Sequence[str], by_image: Mapping[str, Iterable[float]]
 ) -> None:
     rows = ([image, *(f"{value:.7g}" for value in values)] for image, values in by_image.items())
-    write_rows(folder / _file_name(model), ["image", *labels], rows)
-
-
-def write_rows(path: Path, header: Sequence[str], rows: Iterable[list[str]]) -> None:
-    path.parent.mkdir(parents=True, exist_ok=True)
+    path = folder / _file_name(model)
+    folder.mkdir(parents=True, exist_ok=True)
     with path.open("w", encoding="utf-8", newline="") as file:
-        csv.writer(file, lineterminator="\n").writerows([header, *sorted(rows)])
+        csv.writer(file, lineterminator="\n").writerows([["image", *labels], *sorted(rows)])
     print(f"recorded {path}")
-
-
-def _read_manifest(data: Path, folder: Path) -> list[dict[str, str]]:
-    """Read a data set's rows. A recording on the hospitals' own test splits says which image was where."""
-    rows = [{"patient": row["file"], **row} for row in read_table(data / "manifest.csv")]
-    if not (folder / SPLITS_FILE).is_file():
-        return rows
-    by_image = {Path(row["file"]).name: row for row in rows}
-    return [by_image[row["image"]] | row for row in read_table(folder / SPLITS_FILE)]
-
-
-def open_federation(simulation: Path, data: Path) -> Federation:
-    """Load the hospitals and the test set of a simulation with the default settings."""
-    work = simulation / "work"
-    base = BaseModelFolder.load(work / "base")
-    settings = load_agent_settings(None, {})
-    sources = Sources([data / "manifest.csv"])
-    partition = read_partition(sources, settings.require_data().manifest_options(base.classes), settings)
-    return load_federation(work, partition, base, settings, PolicyOptions())
 
 
 def add_logits(logits: Mapping[str, FloatArray], federation: Federation, data: Path) -> str:

@@ -55,7 +55,7 @@ def measure_cost(case_size: int, folder: Path) -> None:
     base = create_base(
         folder / "base", classes=Classes(CLASSES, max_images=case_size), weights="random", size=CPU_INPUT_PIXELS
     )
-    case_count = TrainSettings().with_case_batch_size(base.recipe, [case_size]).batch_size
+    case_count = TrainSettings().with_case_batch_size([case_size]).batch_size
     images = torch.randint(256, (case_count * case_size, 3, base.input.size, base.input.size), dtype=torch.uint8)
     times: list[float] = []
     train(

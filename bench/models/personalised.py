@@ -2,9 +2,7 @@
 
     python -m bench.models.personalised out/skin --foreign DATA/knee DATA/chest DATA/brain-mri
 
-The simulation needs the row `merged`. Each model is fitted by the agent's code. The own model is the network of the
-first vector. `--record DATA/SET` keeps the probabilities for `bench.models.recorded_personalised`. It is for a
-single-label data set whose test images name no hospital, and a simulation with the default settings.
+The simulation needs the row `merged`. Each model is fitted by the agent's code.
 """
 
 from __future__ import annotations
@@ -22,18 +20,16 @@ from agent.data.last_result import cached_array
 from agent.data.splits import split_for_training
 from agent.settings import Data
 from agent.training.finetune import disclosable_counts
-from bench import recorded
 from bench.common.cli import create_parser
 from bench.common.tables import print_table
 from bench.models.personalised_tables import Comparison
-from bench.models.recorded_personalised import FINAL_MODEL
 from bench.safeguards.ood_margin import sample_images
 from datavector.apps.simulation.report.personalised import with_pooled_thresholds
 from datavector.apps.simulation.report.within_hospitals import StratifiedSamples
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.data import DecodedImages, ImageDataset, ManifestOptions
-from datavector.evaluation.patient_counts import MIN_CLASS_PATIENTS, softmax
+from datavector.evaluation.patient_counts import MIN_CLASS_PATIENTS
 from datavector.personalisation.fitting import OwnModel, PersonalisedModel, fit_personalised_model
 from datavector.release.graph.ensemble import Ensemble, Output
 
@@ -52,12 +48,9 @@ def main() -> None:
     parser = create_parser(__doc__)
     parser.add_argument("simulation", type=Path, help="its output folder")
     parser.add_argument("--foreign", type=Path, nargs="+", default=[], help="other data sets' folders")
-    parser.add_argument("--record", type=Path, help="the simulated data set's folder")
     arguments = parser.parse_args()
     hospitals = [*fit_models(arguments.simulation)]
     comparison = compare(hospitals, arguments.simulation / "work/personalised")
-    if arguments.record:
-        record(hospitals, comparison, arguments.record)
     comparison.print_tables()
     print_detectors(hospitals, arguments.foreign)
 
@@ -65,13 +58,13 @@ def main() -> None:
 def fit_models(simulation: Path) -> Iterator[Hospital]:
     work = simulation / "work"
     base = BaseModelFolder.load(work / "base")
-    for vector in sorted(work.glob("vectors/*.0.safetensors")):
-        name = vector.name.partition(".")[0]
+    for weights in sorted(work.glob("own/*.safetensors")):
+        name = weights.stem
         manifest = work / "hospitals" / f"{name}.csv"
         listed = ImageDataset.read(manifest, ManifestOptions(classes=base.classes))
         images = split_for_training(listed, Data(path=manifest), 0, base.recipe)
         training, test = (images.subset(split).decode(base.input) for split in ("train", "test"))
-        own_model = OwnModel(vector, "", disclosable_counts(training, base, MIN_CLASS_PATIENTS)[1])
+        own_model = OwnModel(weights, "", disclosable_counts(training, base, MIN_CLASS_PATIENTS)[1])
         model = fit_personalised_model(simulation / "release", base, own_model, training, test)
         print(
             f"{name}: scores: {model.choice.scores}; detector: {model.describe_detector()}. {model.test.why_unusable()}"
@@ -93,18 +86,6 @@ def compare(hospitals: Sequence[Hospital], cache: Path) -> Comparison:
         for hospital in hospitals
     }
     return Comparison(samples, np.concatenate([test.release_logits for test in tests.values()]), own_logits, tests)
-
-
-def record(hospitals: Sequence[Hospital], comparison: Comparison, data: Path) -> None:
-    base = hospitals[0].model.ensemble.base
-    folder = recorded.RESULTS / data.name / f"{recorded.recipe_name(base)}-own-splits"
-    splits = ([image.path.name, hospital.name, image.split] for hospital in hospitals for image in hospital.dataset)
-    recorded.write_rows(folder / recorded.SPLITS_FILE, ["image", "hospital", "split"], splits)
-    images = [image.path.name for hospital in hospitals for image in hospital.images.records]
-    models = {recorded.first_vector_name(name): logits for name, logits in comparison.own_logits.items()}
-    for model, logits in {FINAL_MODEL: comparison.release_logits, **models}.items():
-        by_image = dict(zip(images, softmax(logits, len(base.classes)), strict=True))
-        recorded.write_probabilities(folder, model, base.classes, by_image)
 
 
 def run_own(ensemble: Ensemble, pixels: NDArray[np.uint8]) -> FloatArray:

@@ -1,11 +1,10 @@
 """Personalised models from recorded probabilities: those of the final model, and of each hospital's own model.
 
-    python -m bench.models.recorded_personalised DATA/skin-sites-224
-    python -m bench.models.recorded_personalised DATA/skin-sites-224 --add out/skin-sites-224
+    python -m bench.models.recorded_personalised DATA/skin-sites --recipe 126px-12-epochs-200-steps
+    python -m bench.models.recorded_personalised DATA/skin-sites --add out/skin-sites
 
-An own model is the network of a first vector. `--add` records those of a simulation, for which
-`--rows merged --generations 0` is enough. Probabilities tell nothing of the detectors, so each model is taken to have
-one that refuses nothing.
+`--add` records the own models of a simulation with the row `merged`. Probabilities tell nothing of the detectors, so
+each model is taken to have one that refuses nothing.
 """
 
 from __future__ import annotations
@@ -15,17 +14,15 @@ from pathlib import Path
 
 import numpy as np
 
-from bench import recorded
 from bench.accuracy import ALONE, score_on_all_patients
 from bench.common.cli import create_parser
+from bench.common.simulation import open_simulation
 from bench.models.personalised_tables import Comparison
-from bench.recorded import Recording, add_logits, first_vector_name, open_federation, write_probabilities
+from bench.recorded import Recording, add_logits, own_model_name
 from datavector.apps.simulation.experiment import merged_name
-from datavector.apps.simulation.report.cross_site import PERSONALISED
 from datavector.apps.simulation.report.personalised import with_pooled_thresholds
 from datavector.apps.simulation.report.results import format_difference
 from datavector.evaluation.bootstrap import AUROC_WITHIN
-from datavector.evaluation.patient_counts import softmax
 from datavector.labels import Classes
 from datavector.personalisation.choice import HeldOut, find_trained_classes
 
@@ -38,28 +35,20 @@ def main() -> None:
     parser.add_argument("--add", type=Path, help="the output folder of a simulation")
     parser.add_argument("--recipe", help="the one to show; by default the added one, or the data set's only one")
     arguments = parser.parse_args()
-    added = add_first_vectors(arguments.add, arguments.data) if arguments.add else None
+    added = add_own_models(arguments.add, arguments.data) if arguments.add else None
     recording = Recording.load(arguments.data, arguments.recipe or added)
     comparison = compare(recording, arguments.data)
-    if added:  # a simulation without retraining cannot record this row itself
-        images = [Path(row["file"]).name for row in recording.manifest if row["split"] == "test"]
-        by_image = dict(zip(images, softmax(comparison.personalised_at_home, len(recording.classes)), strict=True))
-        write_probabilities(recorded.RESULTS / arguments.data.name / added, PERSONALISED, recording.classes, by_image)
     comparison.print_tables()
     if alone := score_on_all_patients(recording).get(ALONE):
         gain = recording.test.bootstrap(comparison.personalised_at_home) - alone
         print(f"\nPersonalised minus {ALONE!r}, at home: {format_difference(gain.estimate(AUROC_WITHIN))}")
 
 
-def add_first_vectors(simulation: Path, data: Path) -> str:
+def add_own_models(simulation: Path, data: Path) -> str:
     """Record the test probabilities of the hospitals' own models, and return the recipe's name."""
-    federation = open_federation(simulation, data)
-    logits = {}
-    for hospital in federation.hospitals:
-        vector = federation.vector_path(hospital)
-        if not vector.is_file():
-            raise SystemExit(f"{vector} is missing; simulate with --rows merged")
-        logits[first_vector_name(hospital)] = federation.evaluator.test_logits(federation.local_model(vector))
+    federation = open_simulation(data, simulation)
+    score = federation.evaluator.test_logits
+    logits = {own_model_name(name): score(federation.own_model(name)) for name in federation.hospitals}
     return add_logits(logits, federation, data)
 
 
@@ -69,8 +58,8 @@ def compare(recording: Recording, data: Path, *, has_detector: bool = True) -> C
         raise SystemExit(f"{data} is multi-label, or its test images name no hospital; use bench.models.personalised")
     if FINAL_MODEL not in recording.shared:
         raise SystemExit(f"{FINAL_MODEL!r} is not recorded; add it with bench.recorded")
-    if missing := [name for name in samples.hospital_names if name not in recording.first_vectors]:
-        raise SystemExit(f"no first vector is recorded for {', '.join(missing)}; add a simulation in which they train")
+    if missing := [name for name in samples.hospital_names if name not in recording.own_models]:
+        raise SystemExit(f"no own model is recorded for {', '.join(missing)}; add a simulation in which they train")
     release = recording.shared[FINAL_MODEL]
     classes = Classes(recording.classes)
     tests = {}
@@ -81,13 +70,13 @@ def compare(recording: Recording, data: Path, *, has_detector: bool = True) -> C
             samples.labels[is_home],
             [*compress(samples.patients, is_home)],
             release[is_home],
-            recording.first_vectors[name][is_home],
+            recording.own_models[name][is_home],
             find_trained_classes(classes, count_training_patients(recording, name)),
             release_abstains=np.zeros(is_home.sum(), dtype=np.bool_) if has_detector else None,
         )
         if reason := tests[name].why_unusable():
             raise SystemExit(f"{name} would get no personalised model: {reason}")
-    return Comparison(samples, release, recording.first_vectors, with_pooled_thresholds(tests))
+    return Comparison(samples, release, recording.own_models, with_pooled_thresholds(tests))
 
 
 def count_training_patients(recording: Recording, hospital: str) -> list[int]:

@@ -73,7 +73,7 @@ def synthetic_images(seed: int, size: int) -> DecodedImages:
 
 def train_vector(base: BaseModelFolder, seed: int, folder: Path) -> MergeInput:
     result = train(base, synthetic_images(seed, base.input.size), None, SETTINGS, folder)
-    write_vector(folder / "vector", base, result.tensors(base))
+    write_vector(folder / "vector", base, result.tensors(base), bytes([seed]))
     return MergeInput(folder / "vector")
 
 

@@ -1,11 +1,11 @@
 """What do noise on the scores, or wider bins, do for the privacy of evaluation results, and at what cost?
 
-    python -m bench.privacy.histograms DATA --output RESULTS knee-sizes-0 skin-0
+    python -m bench.privacy.histograms DATA/knee --recipe 126px-12-epochs-200-steps
 
 The attacker knows a patient's label and scores, and so the cells in which the hospital would count the patient. The
 attack is the likelihood ratio of these cells' counts, with the histograms smoothed as suits the attacker best. A
-hospital's test split is small, so each figure is a mean over many splits of that size, drawn from all patients of the
-hospital's source who did not train.
+hospital's test split is small, so each figure is a mean over many splits of that size, drawn from the test
+patients of the final model that `bench.recorded` keeps.
 
 The costs are those of a report on one such split from each hospital, against the truth on all these patients: the mean
 error of the classes' AUROCs; how often the 95% intervals hold the truth, for the AUROC and for the specificity at the
@@ -14,17 +14,18 @@ threshold for 95% sensitivity; and the true sensitivity and specificity at that 
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
+from pathlib import Path
 
 import numpy as np
 from numpy.typing import NDArray
 
-from bench.common.runs import create_runs_parser, open_runs, with_generations
+from bench.common.cli import create_parser
 from bench.common.tables import print_table
-from bench.privacy.membership import Array, Result, Target, stratified_auroc
-from datavector.apps.simulation.experiment import Experiment
+from bench.privacy.membership import Array, stratified_auroc
+from bench.recorded import Recording
+from datavector.apps.simulation.experiment import merged_name
 from datavector.evaluation.classification import CONFIDENCE_BINS
 from datavector.evaluation.patient_counts import (
     MIN_CLASS_PATIENTS,
@@ -37,14 +38,13 @@ from datavector.evaluation.patient_counts import (
 from datavector.evaluation.roc import (
     BIN_EDGES,
     SCORE_BINS,
-    Estimate,
     at_threshold,
     auroc,
     operating_points,
     score_histograms,
 )
 from datavector.evaluation.score_noise import NOISE_SHARE, ScoreNoise
-from datavector.labels import Labels, encode_labels
+from datavector.labels import Labels
 
 DRAWS = 100
 COST_TITLES = ("AUROC error", "Its interval, %", "Specificity's, %", "Sensitivity, %", "Specificity, %")
@@ -69,7 +69,7 @@ class Disclosure:
     """How a hospital reports its evaluation results.
 
     Attributes:
-        bin_width: this many adjacent bins are merged. With SCORE_BINS, the histograms tell nothing.
+        bin_width: this many adjacent bins are merged.
         noise: the `share` of `ScoreNoise`.
     """
 
@@ -85,8 +85,6 @@ class Disclosure:
         return np.add.reduceat(histograms.astype(np.float64), np.arange(0, SCORE_BINS, self.bin_width), axis=-1)
 
 
-AS_UPLOADED = Disclosure(noise=NOISE_SHARE)
-CONFUSION_ONLY = Disclosure(bin_width=SCORE_BINS, noise=1.0)
 DISCLOSURES = {
     "Exact histograms": Disclosure(),
     **{f"Bins {width} times as wide": Disclosure(bin_width=width) for width in (4, 8)},
@@ -94,54 +92,24 @@ DISCLOSURES = {
 }
 
 
-def untrained_patients(target: Target) -> Patients:
-    """Run the release on the patients of the hospital's source who did not train."""
-    weights = target.experiment.generation(0).weights
-    parts = [part for part in (*target.non_members, *target.outsiders) if len(part)]
-    sample = target.embed(weights, parts)
-    logits = np.concatenate([target.federation.evaluator.outputs(weights, part).logits.numpy() for part in parts])
-    is_used = np.isin(sample.patients, [*target.source_patients])
-    is_used[: sum(map(len, target.non_members))] = True
-    index = PatientIndex.from_labels(sample.labels[is_used], sample.patients[is_used].tolist())
-    return Patients(index.labels, index.mean(softmax(logits[is_used], logits.shape[1])))
-
-
-def count_held_out(target: Target) -> int:
-    """Count the hospital's held-out patients, each once per label, as its evaluation results do."""
-    labels = encode_labels([record.labels for record in target.held_out], target.federation.base.classes)
-    return len(PatientIndex.from_labels(labels, [record.group for record in target.held_out]).labels)
-
-
-def attack_results(pool: Patients, size: int, disclosure: Disclosure, *, control: bool = False) -> Result:
-    """Attack the evaluation results of `size` patients of the pool. The interval is that of the mean over the draws.
-
-    Args:
-        control: attack the results of other patients, who are no candidates.
-    """
+def attack_results(pool: Patients, size: int, disclosure: Disclosure) -> float:
+    """Return the mean AUROC of the attack on the evaluation results of `size` patients of the pool."""
     smoothings = ATTACK_SMOOTHING_BINS if disclosure.noise else ATTACK_SMOOTHING_BINS[:1]
-    results = [_attack(pool, size, disclosure, smoothing, control=control) for smoothing in smoothings]
-    return max(results, key=lambda result: result.overall.value)
+    return max(_attack(pool, size, disclosure, smoothing) for smoothing in smoothings)
 
 
-def _attack(pool: Patients, size: int, disclosure: Disclosure, smoothing: float, *, control: bool) -> Result:
+def _attack(pool: Patients, size: int, disclosure: Disclosure, smoothing: float) -> float:
     random = np.random.default_rng(0)
-    overall = []
-    by_class = defaultdict(list)
+    areas = []
     for draw in range(DRAWS):
         members, others = np.split(random.permutation(len(pool.labels)), [size])
         non_members, known = np.array_split(others, 2)
         candidates = pool[np.concatenate([members, non_members])]
-        results = disclosure.evaluate(pool[known[:size] if control else members], draw)
+        results = disclosure.evaluate(pool[members], draw)
         scores = _log_likelihood_ratios(candidates, results, pool[known], disclosure, smoothing)
         is_member = np.arange(len(scores)) < size
-        areas, class_areas = stratified_auroc(scores, is_member, candidates.labels, np.ones((1, len(scores))))
-        overall.append(areas[0])
-        for label, area in class_areas.items():
-            by_class[label].append(area)
-    mean = float(np.nanmean(overall))
-    margin = 1.96 * float(np.nanstd(overall)) / np.sqrt(DRAWS)
-    class_means = {label: float(np.mean(areas)) for label, areas in by_class.items() if len(areas) >= DRAWS / 4}
-    return Result(Estimate(mean, mean - margin, mean + margin), class_means)
+        areas.append(stratified_auroc(scores, is_member, candidates.labels, np.ones((1, len(scores))))[0])
+    return float(np.nanmean(areas))
 
 
 def _log_likelihood_ratios(
@@ -186,20 +154,13 @@ def _smooth(histograms: NDArray[np.number], bins: float) -> Array:
     return np.asarray((histograms + 1e-9) @ (kernel / kernel.sum(axis=1, keepdims=True)))
 
 
-def report_figures(pools: Sequence[Patients], sizes: Sequence[int], disclosure: Disclosure) -> list[str]:
-    """Format the COST_TITLES of reports on `sizes` patients from each pool."""
+def report_figures(pool: Patients, sizes: Sequence[int], disclosure: Disclosure) -> list[str]:
+    """Format the COST_TITLES of reports from hospitals with `sizes` patients of the pool."""
     random = np.random.default_rng(0)
-    num_classes = pools[0].probabilities.shape[1]
-    truth = np.sum(
-        [
-            score_histograms(pool.labels, pool.probabilities, num_classes) * size / len(pool.labels)
-            for pool, size in zip(pools, sizes, strict=True)
-        ],
-        axis=0,
-    )
+    truth = score_histograms(pool.labels, pool.probabilities, pool.probabilities.shape[1])
     figures = []
     for draw in range(5 * DRAWS):
-        splits = [pool[random.choice(len(pool.labels), size)] for pool, size in zip(pools, sizes, strict=True)]
+        splits = [pool[random.choice(len(pool.labels), size)] for size in sizes]
         results = [disclosure.evaluate(split, draw * len(splits) + number) for number, split in enumerate(splits)]
         reported = np.zeros(truth.shape)
         reported[..., :: disclosure.bin_width] = disclosure.merge_bins(np.asarray(sum_results(results).scores))
@@ -222,20 +183,19 @@ def report_figures(pools: Sequence[Patients], sizes: Sequence[int], disclosure: 
 
 
 def main() -> None:
-    for run in open_runs(create_runs_parser(__doc__).parse_args()):
-        experiment = Experiment(with_generations(run.federation, 0))
-        targets = [Target(run, experiment, name) for name in run.federation.hospitals]
-        pools = [untrained_patients(target) for target in targets]
-        sizes = [count_held_out(target) for target in targets]
-        rows = {}
-        for title, disclosure in DISCLOSURES.items():
-            results = [attack_results(pool, size, disclosure) for pool, size in zip(pools, sizes, strict=True)]
-            rows[title] = [
-                *(f"{result.overall.value:.2f}" for result in results),
-                *report_figures(pools, sizes, disclosure),
-            ]
-        titles = [f"{target.name} ({size})" for target, size in zip(targets, sizes, strict=True)]
-        print_table(f"{run.name}: attack by hospital (held-out patients)", [*titles, *COST_TITLES], rows)
+    parser = create_parser(__doc__)
+    parser.add_argument("data", type=Path, help="a data set's folder")
+    parser.add_argument("--recipe", help="see bench.recorded")
+    parser.add_argument("--patients", type=int, nargs="+", default=[20, 40, 120], help="of each hospital's test split")
+    arguments = parser.parse_args()
+    recording = Recording.load(arguments.data, arguments.recipe)
+    index = PatientIndex.from_labels(recording.test.labels, recording.test.patients)
+    pool = Patients(index.labels, index.mean(softmax(recording.shared[merged_name(1)], len(recording.classes))))
+    rows = {}
+    for title, disclosure in DISCLOSURES.items():
+        attacks = [f"{attack_results(pool, size, disclosure):.2f}" for size in arguments.patients]
+        rows[title] = [*attacks, *report_figures(pool, arguments.patients, disclosure)]
+    print_table("The attack, by held-out patients, and the costs", [*map(str, arguments.patients), *COST_TITLES], rows)
 
 
 if __name__ == "__main__":

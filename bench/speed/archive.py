@@ -16,7 +16,6 @@ import sys
 import tempfile
 from collections.abc import Callable
 from contextlib import redirect_stdout
-from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -28,7 +27,6 @@ from bench.common.tables import print_table
 from datavector.apps.simulation.api import simulate
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.backbones.dinov2 import DINOV2_CONFIGS, Dinov2Config
-from datavector.base_creation.create_base import create_base
 from datavector.commands.main import command_line
 from datavector.data import ImageDataset, ManifestOptions
 from datavector.training.settings import TrainSettings
@@ -71,18 +69,17 @@ def prepare_models(folder: Path, manifest: Path) -> None:
     base = BaseModelFolder.load(folder / "work/base")
     shutil.copytree(base.path, StateFolder(folder / "state").base(base.digest))
     (folder / "agent.toml").write_text(f'state = "{folder / "state"}"', encoding="utf-8")
-    create_base(folder / "frozen", classes=CLASSES, architecture=ARCHITECTURE, weights="random", size=SIZE, blocks=1)
 
 
 def check(models: Path, manifest: Path) -> None:
     command_line()(["check", str(manifest), f"--base={models / 'work/base'}"], standalone_mode=False)
 
 
-def train_epoch(base_name: str, models: Path, manifest: Path) -> None:
-    base = BaseModelFolder.load(models / base_name)
+def train_epoch(models: Path, manifest: Path) -> None:
+    base = BaseModelFolder.load(models / "work/base")
     dataset = ImageDataset.read(manifest, ManifestOptions(classes=base.classes))
     images = dataset.decode(base.input, cache=manifest.with_name("cache"))
-    train(base, images, None, TrainSettings(epochs=1, device="cpu"), manifest.parent / base_name)
+    train(base, images, None, TrainSettings(epochs=1, device="cpu"), manifest.parent / "training")
 
 
 def evaluate(models: Path, manifest: Path) -> None:
@@ -94,8 +91,7 @@ Task = Callable[[Path, Path], None]
 TASKS: dict[str, Task] = {
     "check": check,
     "evaluate": evaluate,
-    "One epoch, --trainable-blocks": partial(train_epoch, "frozen"),
-    "One epoch": partial(train_epoch, "work/base"),
+    "One epoch": train_epoch,
 }
 
 

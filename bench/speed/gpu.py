@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import tempfile
 import time
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -20,12 +19,11 @@ from bench.common.resources import fastest_seconds
 from bench.speed.network import BATCH_SIZE, CLASSES, export_model, print_columns, random_images
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.vector import write_vector
-from datavector.backbones.factory import build_model, preprocess
+from datavector.backbones.factory import build_model, preprocess, set_training_mode
 from datavector.base_creation.create_base import NetworkOptions, create_base
 from datavector.data import DecodedImages
 from datavector.merge import MergeInput, merge_vector_files
 from datavector.release.graph.onnx_session import Runtime, open_model
-from datavector.training.activation_cache import cache_activations
 from datavector.training.device import choose_device, find_matching_gpus, list_gpus, move_model
 from datavector.training.precision import autocast, training_dtype
 from datavector.training.settings import TrainSettings
@@ -33,7 +31,6 @@ from datavector.training.train import train
 
 NETWORKS: dict[str, NetworkOptions] = {
     "dinov2_small, 224": {"architecture": "dinov2_small"},
-    "with --blocks 2": {"architecture": "dinov2_small", "blocks": 2},
     "efficientnet_lite0, 128": {"architecture": "efficientnet_lite0"},
 }
 GPU_ONLY_NETWORKS: dict[str, NetworkOptions] = {"dinov2_base, 224": {"architecture": "dinov2_base", "size": 224}}
@@ -58,16 +55,9 @@ def main() -> None:
 
 def measure_training(base: BaseModelFolder, folder: Path, device: torch.device) -> dict[str, str]:
     images = random_images(base.input.size, CPU_IMAGES if device.type == "cpu" else GPU_IMAGES)
-    frozen_rate = "none"
-    if base.caches_activations:
-        started = time.perf_counter()
-        activations = cache_activations(base, images.images, folder / "activations", device)
-        images = replace(images, images=activations)
-        frozen_rate = f"{len(images) / (time.perf_counter() - started):.0f}"
     plain_rate = plain_training_rate(base, images, device)
     agent_rate = training_rate(base, images, folder / "run")
     cells = {
-        "frozen blocks, images/s": frozen_rate,
         "training in plain PyTorch, images/s": f"{plain_rate:.0f}",
         "the same in DataVector": f"{agent_rate:.0f} ({agent_rate / plain_rate:.2f} x)",
     }
@@ -83,7 +73,7 @@ def measure_training(base: BaseModelFolder, folder: Path, device: torch.device) 
 def measure_merge(base: BaseModelFolder, folder: Path) -> dict[str, str]:
     with base.open() as file:
         weights = {spec.name: file.read(spec.name) + 1 for spec in base.trainable_layout.tensors}
-    write_vector(folder / "vector", base, weights)
+    write_vector(folder / "vector", base, weights, b"secret")
     inputs = [MergeInput(folder / "vector", str(number)) for number in range(MERGED_VECTORS)]
     seconds = fastest_seconds(lambda: merge_vector_files(base, inputs, base.recipe.method, {}, folder / "merged"))
     return {f"merging {MERGED_VECTORS} vectors on the CPU, s": f"{seconds:.2f}"}
@@ -111,7 +101,8 @@ def training_rate(
 
 def plain_training_rate(base: BaseModelFolder, images: DecodedImages, device: torch.device) -> float:
     """Images per second of a loop that only computes, with all images in the device's memory."""
-    network = build_model(base).train()
+    network = build_model(base)
+    set_training_mode(network)
     move_model(network, device)
     trainable = [parameter for parameter in network.parameters() if parameter.requires_grad]
     optimiser = torch.optim.AdamW(trainable, lr=1e-4, fused=True)

@@ -23,7 +23,6 @@ from safetensors.numpy import load_file, save_file
 from bench.common.resources import Usage, measure_command, resident_mib
 from datavector.artifacts.base_model import BaseModelFolder, Input, save_base
 from datavector.artifacts.safetensors_io import FLOAT, FloatArray, write_tensors
-from datavector.artifacts.training_recipe import CNN_RECIPE
 from datavector.merge import MergeInput, merge_vector_files, method_names
 
 VIT_WIDTH = 768
@@ -182,7 +181,6 @@ def _write_base_and_vectors(
         head_seed=0,
         pretrained="",
         tensors=tensors,
-        recipe=CNN_RECIPE,
     )
     names = [spec.name for spec in base.layout.tensors]
     paths = [root / f"{index}.safetensors" for index in range(hospitals)]

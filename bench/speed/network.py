@@ -21,7 +21,7 @@ from torch.nn import functional
 from bench.common.resources import fastest_seconds, resident_mib
 from bench.common.tables import print_table
 from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModelFolder
-from datavector.backbones.factory import build_model, preprocess
+from datavector.backbones.factory import build_model, preprocess, set_training_mode
 from datavector.base_creation.create_base import create_base
 from datavector.base_creation.trace_base_model import write_graph
 from datavector.data import DecodedImages, ImageRecord
@@ -32,11 +32,10 @@ from datavector.training.precision import autocast, training_dtype
 from datavector.training.settings import TrainSettings
 from datavector.training.train import train
 
-NETWORKS = {  # architecture, input size and trained blocks, by column
-    "dinov2_small": ("dinov2_small", 224, None),
-    "with --size 126": ("dinov2_small", 126, None),
-    "with --trainable-blocks 2": ("dinov2_small", 224, 2),
-    "efficientnet_lite0": ("efficientnet_lite0", 128, None),
+NETWORKS = {  # architecture and input size, by column
+    "dinov2_small": ("dinov2_small", 224),
+    "with --size 126": ("dinov2_small", 126),
+    "efficientnet_lite0": ("efficientnet_lite0", 128),
 }
 CLASSES = ("a", "b", "c", "d")
 EPOCHS = 2
@@ -47,15 +46,10 @@ BATCH_SIZE = 16
 
 def main() -> None:
     columns = {}
-    for title, (architecture, size, blocks) in NETWORKS.items():
+    for title, (architecture, size) in NETWORKS.items():
         with tempfile.TemporaryDirectory(prefix="dv-bench-") as folder:
             base = create_base(
-                Path(folder, "base"),
-                architecture=architecture,
-                classes=CLASSES,
-                weights="random",
-                size=size,
-                blocks=blocks,
+                Path(folder, "base"), architecture=architecture, classes=CLASSES, weights="random", size=size
             )
             columns[title] = measure(base, Path(folder))
     print_columns("On the CPU", columns)
@@ -110,15 +104,13 @@ def train_as_hospital(folder: str) -> None:
 
 
 def create_plain_step(base: BaseModelFolder, images: DecodedImages) -> Callable[[], None]:
-    """Create a training step that does nothing but its arithmetic. Frozen blocks are run beforehand."""
+    """Create a training step that does nothing but its arithmetic."""
     cpu = torch.device("cpu")
-    network = build_model(base).train()
+    network = build_model(base)
+    set_training_mode(network)
     trainable = [parameter for parameter in network.parameters() if parameter.requires_grad]
     optimiser = torch.optim.AdamW(trainable, lr=1e-4)
     inputs = preprocess(images.images, base.input)
-    if base.caches_activations:
-        with torch.no_grad():
-            inputs = network.embed(inputs)  # type: ignore[operator]
 
     def step() -> None:
         optimiser.zero_grad()

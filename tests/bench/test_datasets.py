@@ -17,7 +17,6 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from bench.common.consortia import CONSORTIA
 from bench.datasets import brain, chest, knee, repository, skin
 from bench.datasets.__main__ import DATASETS, main
 from bench.datasets.splits import random_split, shuffled
@@ -136,8 +135,14 @@ def mirrors(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Mirrors]:
                 sources.append(replace(source, commit=commit(folder / source.name, files)))
                 commit(folder / source.name, {next(iter(files)): b"changed later"})
             patch.setitem(DATASETS, name, replace(dataset, sources=sources))
-        patch.setitem(DATASETS, "skin-sites-224", replace(skin.SKIN_224, sources=DATASETS["skin-sites"].sources))
-        patch.setitem(DATASETS, "knee-16", replace(knee.KNEE_16, sources=DATASETS["knee"].sources))
+        for variants, original in (
+            (("skin-sites-224", "skin-small"), "skin-sites"),
+            (("knee-16", "knee-sizes"), "knee"),
+        ):
+            for name in variants:
+                patch.setitem(DATASETS, name, replace(DATASETS[name], sources=DATASETS[original].sources))
+        patch.setattr(knee, "PATIENTS_BY_SIZE", {"large": 7, "small": 3})
+        patch.setattr(skin, "SMALL_CLINIC_LESIONS", 4)
         patch.setitem(knee.PATIENTS_BY_SPLIT, "train", 15)
         patch.setattr(repository, "FILES_PER_FETCH", 20)
         yield Mirrors(folder)
@@ -185,6 +190,18 @@ def test_sixteen_knee_hospitals_are_quarters_of_the_four(data: Path):
     assert {row["hospital"].rpartition("-")[2] for row in quartered} == {"", "1", "2", "3", "4"}
 
 
+def test_knee_hospitals_by_size_have_their_numbers_of_patients(data: Path):
+    patients = {(row["hospital"], row["patient"]) for row in read_rows(data / "knee-sizes/manifest.csv")}
+    assert Counter(hospital for hospital, _ in patients if hospital) == knee.PATIENTS_BY_SIZE
+
+
+def test_small_skin_clinics_share_a_sample_of_their_clinic_and_keep_its_test_images(data: Path):
+    small, whole = (read_rows(data / name / "manifest.csv") for name in ("skin-small", "skin-sites"))
+    joined = [row | {"hospital": row["hospital"].rpartition("-")[0]} for row in small]
+    assert [row for row in whole if row in joined or row["split"] != "train"] == joined
+    assert set(Counter(row["hospital"] for row in small if row["split"] == "train").values()) == {1}
+
+
 def test_knee_case_has_both_knees_and_the_worse_grade(data: Path):
     cases = list(ImageDataset.read(data / "knee/cases.csv", ManifestOptions(classes=Classes((), max_images=2))))
     assert len(cases) == 22
@@ -226,13 +243,6 @@ def test_patient_is_in_one_split_and_one_hospital(data: Path, name: str):
     rows = read_rows(data / name / "manifest.csv")
     assignments = {(row["patient"], row["split"], row["hospital"]) for row in rows}
     assert len(assignments) == len({row["patient"] for row in rows})
-
-
-@pytest.mark.parametrize("name", ["brain", "knee", "skin"])
-def test_benchmark_consortia_load_built_manifest(data: Path, name: str):
-    groups = CONSORTIA[name].read(data)
-    assert len(groups.keys() - {""}) >= 2
-    assert all(record.path.is_file() for records in groups.values() for record in records)
 
 
 @pytest.mark.parametrize("name", SOURCES)

@@ -6,9 +6,9 @@ import numpy as np
 import pytest
 
 from bench import accuracy, recorded
-from bench.models import full_head, personalised, recorded_personalised
+from bench.models import personalised, recorded_personalised
 from datavector import simulate
-from datavector.apps.simulation.experiment import merged_name
+from datavector.apps.simulation.experiment import FED3R, merged_name
 from datavector.apps.simulation.options import RowKind
 from datavector.apps.simulation.report.cross_site import PERSONALISED, ModelLogits, Question
 from datavector.apps.simulation.report.within_hospitals import StratifiedSamples
@@ -36,16 +36,15 @@ def simulate_tiny(data, output, **options):
 
 def test_table_of_results_has_the_simulations_gains(data, tmp_path, monkeypatch):
     output = tmp_path / "out"
-    result = simulate_tiny(data, output, rows="alone,merged")
-    for program, arguments in ((recorded, [data, "--add", output]), (full_head, [data, output])):
-        monkeypatch.setattr(sys, "argv", ["bench", *map(str, arguments)])
-        program.main()
+    result = simulate_tiny(data, output, rows="alone,merged,fed3r")
+    monkeypatch.setattr(sys, "argv", ["bench", str(data), "--add", str(output)])
+    recorded.main()
 
     columns = accuracy.score([data], RECIPE)
     for title, question in (("lesions", Question.HOME), ("lesions, elsewhere", Question.ELSEWHERE)):
         gain = columns[title][merged_name(1)] - columns[title][accuracy.ALONE]
         assert gain.estimate(AUROC_WITHIN) == pytest.approx(result.cross_site.gains[question].overall, abs=1e-3)
-    assert columns["lesions"][recorded.FULL_HEAD].estimate(AUROC_WITHIN).low > 0.5
+    assert columns["lesions"][FED3R].estimate(AUROC_WITHIN).low > 0.5
     assert PERSONALISED in columns["lesions"]
 
 
@@ -53,7 +52,7 @@ def test_recorded_personalised_models_have_the_scores_of_the_agents(data, tmp_pa
     output = tmp_path / "out"
     simulate_tiny(data, output, rows="alone,merged")
     recorded.add_models(output, output / PREDICTIONS_FILE, data)
-    with pytest.raises(SystemExit, match="no first vector is recorded"):
+    with pytest.raises(SystemExit, match="no own model is recorded"):
         recorded_personalised.compare(recorded.Recording.load(data, RECIPE), data)
 
     simulated = recorded.Recording.load(data, RECIPE).shared[PERSONALISED]
@@ -73,10 +72,10 @@ def test_recorded_personalised_models_have_the_scores_of_the_agents(data, tmp_pa
     assert probabilities != pytest.approx(np.exp(comparison.release_logits), abs=1e-2)
 
 
-def test_another_seed_gets_its_own_folder(data, tmp_path):
+def test_another_noise_and_seed_get_their_own_folder(data, tmp_path):
     output = tmp_path / "out"
-    simulate_tiny(data, output, rows="base", seed=1)
-    assert recorded.add_models(output, output / PREDICTIONS_FILE, data) == f"{RECIPE}-seed-1"
+    simulate_tiny(data, output, rows="base", seed=1, noise=0.16)
+    assert recorded.add_models(output, output / PREDICTIONS_FILE, data) == f"{RECIPE}-noise-0.16-seed-1"
 
 
 def test_run_with_other_settings_is_not_recorded(data, tmp_path):

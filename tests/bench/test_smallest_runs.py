@@ -2,14 +2,12 @@
 
 import csv
 import sys
-from dataclasses import replace
 from importlib import import_module
 from pathlib import Path
 
 import pytest
 
 import bench
-from bench.common.consortia import CONSORTIA, KNEE
 from bench.recorded import RESULTS
 from datavector import simulate
 from datavector.backbones.dinov2 import DINOV2_CONFIGS
@@ -18,8 +16,8 @@ from tests.datavector.training.dinov2 import TINY_SHAPE
 from tests.files.graph_cache import write_graph_cached
 from tests.files.lesions import synthesise
 
-RUNS = "{data} knee-0 --output {data}/results --size 42 --epochs 1"
-RECORDED = "{data}/skin-sites-224 --recipe 224px-12-epochs-200-steps"
+SIMULATED = "{data}/referenced {data}/referenced/out"
+RECORDED = "{data}/recorded/skin-sites --recipe 126px-12-epochs-200-steps"
 TINY = {"architecture": "dinov2_small", "size": 42}
 # By benchmark: its arguments, the constants to reduce, and parts of its tables.
 SMALLEST = {
@@ -30,34 +28,31 @@ SMALLEST = {
     "chart": ("{data}/recorded {data}/chart.svg", {}, "Merging: "),
     "speed.consent": ("--images 40", {}, "One objection"),
     "speed.cpu": ("", {"STEPS": 4}, "Ratio"),
-    "privacy.dimensions": (
-        "{data}/referenced {data}/referenced/out",
-        {"SHADOWS": 4},
-        "By patients",
-        "Calibrated attack",
-    ),
-    "speed.gpu": ("", {"NETWORKS": {"all": TINY, "last": TINY | {"blocks": 2}}, "GPU_ONLY_NETWORKS": {}}, "images/s"),
-    "privacy.guarantee": ("--draws 20", {}, "0.7"),
-    "safeguards.guards": (RUNS, {}, "distances", "sign-flip"),
+    "speed.gpu": ("", {"NETWORKS": {"all": TINY}, "GPU_ONLY_NETWORKS": {}}, "images/s"),
+    "safeguards.guards": (SIMULATED, {}, "distances", "sign-flip"),
     "models.heatmaps": ("{release} --images 2", {}, "Random weights"),
-    "privacy.histograms": (RUNS, {"DRAWS": 2}, "AUROC error"),
-    "models.intervals": ("{data}/skin-sites-224 --draws 2", {}, "Coverage"),
-    "speed.job": (f"{RUNS} --hospitals 3", {}, "Peak memory"),
+    "privacy.histograms": (RECORDED, {"DRAWS": 2}, "AUROC error"),
+    "models.intervals": (f"{RECORDED} --draws 2", {}, "Coverage"),
+    "speed.job": (f"{SIMULATED} --hospitals 3", {}, "Peak memory"),
     "speed.merge": (
         "",
         {"VIT_WIDTH": 8, "VIT_DEPTH": 1, "REPEATS": 1, "_install_mergekit": str, "method_names": lambda: ["mean"]},
         "ties",
     ),
     "safeguards.near_copies": ("{data}/knee", {"MAX_IMAGES": 40}, "knee"),
-    "speed.network": ("", {"NETWORKS": {"small": ("squeezenet1_1", 32, None)}}, "On the CPU"),
+    "speed.network": ("", {"NETWORKS": {"small": ("resnet18", 32)}}, "On the CPU"),
     "safeguards.ood": ("{release} {data}/knee/manifest.csv", {}, "Flagged"),
     "safeguards.ood_margin": ("{release}/../base {data}/knee {data}/knee", {"FITTED_IMAGES": [50]}, "knee, 50"),
-    "models.personalised": ("{data}/simulation --foreign {data}/knee", {}, "Elsewhere", "Decisions", "knee accepted"),
+    "models.personalised": (
+        "{data}/referenced/out --foreign {data}/knee",
+        {},
+        "Elsewhere",
+        "Decisions",
+        "knee accepted",
+    ),
     "speed.operator": ("20", {"POLICIES": 4, "LATE_VECTORS": 1, "REST_SECONDS": 1, "IDLE_SECONDS": 1}, "requests each"),
-    "privacy.attacks": (f"{RUNS} --hospitals north --attacks pool", {}, "north"),
-    "models.recipes": (f"{RUNS} --recipes default", {}, "default"),
-    "recorded": ("{data}/skin-sites-224 --chart {data}/chart.png", {}, "Verdict"),
-    "privacy.release_leak": (f"{RUNS} --hospitals north --recipes default", {}, "+0.000"),
+    "privacy.attacks": (f"{SIMULATED} north", {"MEMBERS": 20, "NON_MEMBERS": 20, "TOP_UPS": 1}, "top-ups", "Control"),
+    "recorded": (f"{RECORDED} --chart {{data}}/chart.png", {}, "Verdict"),
     "safeguards.positive_share": (f"{RECORDED} --draws 1", {}, "False alarms"),
     "safeguards.result_screening": (f"{RECORDED} --draws 1", {}, "Honest left out"),
     "models.routes": ("{release} {data}/knee", {}, "Windowed twice"),
@@ -85,7 +80,8 @@ def write_recorded_manifest(folder, labels, hospitals):
 def data(tmp_path_factory):
     folder = tmp_path_factory.mktemp("data")
     synthesise(folder / "knee", hospitals=2, images=400, test_images=50, size=42)
-    write_recorded_manifest(folder / "skin-sites-224", ("mel", "nv"), ["rosendahl"])
+    manifest = synthesise(folder / "referenced", hospitals=3, images=150, test_images=100, size=42)
+    manifest.write_text(manifest.read_text().replace(",train,east,", ",train,,"))  # the reference set
     write_recorded_manifest(folder / "recorded/knee", ("kl0", "kl1"), ["north"])
     write_recorded_manifest(folder / "recorded/skin-sites", ("mel", "nv"), ["rosendahl", "vidir-modern"])
     return folder
@@ -95,7 +91,7 @@ def test_every_benchmark_has_a_smallest_run():
     root = Path(bench.__file__).parent
     files = [path.relative_to(root) for path in root.rglob("[a-z]*.py") if "\ndef main(" in path.read_text()]
     programs = {".".join(file.with_suffix("").parts) for file in files}
-    assert programs == SMALLEST.keys() | {"models.full_head", "models.recorded_personalised"}  # see test_recorded.py
+    assert programs == SMALLEST.keys() | {"models.recorded_personalised"}  # see test_recorded.py
 
 
 @pytest.mark.parametrize(
@@ -112,15 +108,9 @@ def test_benchmark_prints_its_table(name, data, tiny_release, monkeypatch, capsy
         monkeypatch.setattr(module, constant, value)
     monkeypatch.setitem(DINOV2_CONFIGS, "dinov2_small", TINY_SHAPE)
     monkeypatch.setattr("datavector.base_creation.create_and_warm_start.write_graph", write_graph_cached)
-    monkeypatch.setattr("bench.privacy.pool_attack.SOFT_RANK", 8)
     monkeypatch.delitem(DEFAULT_REPOSITORIES, "dinov2_small")
-    monkeypatch.setitem(CONSORTIA, "knee", replace(KNEE, aggregator_images=60, sizes={"north": 150, "south": 150}))
-    if name == "privacy.dimensions":
-        manifest = synthesise(data / "referenced", hospitals=3, images=150, test_images=50, size=42)
-        manifest.write_text(manifest.read_text().replace(",train,east,", ",train,,"))  # the reference set
-        simulate(manifest, output=data / "referenced/out", rows="merged", size=42, epochs=1, generations=0)
-    if name == "models.personalised":
-        simulate(data / "knee/manifest.csv", output=data / "simulation", rows="merged", size=42, epochs=1)
+    if SIMULATED.split()[1] in arguments:  # later calls only resume it
+        simulate(data / "referenced/manifest.csv", output=data / "referenced/out", rows="merged", size=42, epochs=1)
     arguments = arguments.format(data=data, release=tiny_release, image=min(data.rglob("*.jpg")))
     monkeypatch.setattr(sys, "argv", [name, *arguments.split()])
     module.main()
