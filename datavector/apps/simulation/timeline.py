@@ -1,93 +1,122 @@
-"""Always-on agents that follow a schedule, against the aggregator's real planner on a virtual clock."""
+"""`simulate --schedule`: runs the real agents and aggregator on a virtual clock, and scores every release."""
 
 from __future__ import annotations
 
-import hashlib
-from dataclasses import replace
+import shutil
+from contextlib import closing
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
 
-from aggregator.resources.version import ModelVersion
-from datavector.apps.simulation.consortium import RunningTraining, VirtualAgent, VirtualConsortium
-from datavector.apps.simulation.federation import Federation, Start
+from agent.identity import Identity
+from agent.settings import Data
+from agent.state_folder import StateFolder
+from agent.training.preflight import check_state
+from aggregator.embedded.registry import REGISTRY_FILE, SqliteRegistry
+from aggregator.resources.common import Resource
+from aggregator.resources.vector import QUARANTINED, DataVector
+from aggregator.resources.version import ModelVersion, Phase
+from aggregator.store.files import Store
+from datavector.apps.simulation.consortium import BEGINNING, VirtualConsortium
+from datavector.apps.simulation.federation import Federation
 from datavector.apps.simulation.options import RowKind
 from datavector.apps.simulation.report.results import HospitalCost, TimedRelease, Timeline
 from datavector.apps.simulation.schedule import Schedule, format_time
-from datavector.apps.simulation.virtual_aggregator import BEGINNING, VirtualAggregator
-from datavector.artifacts.base_model import BASE_WEIGHTS_FILE
-from datavector.utils.console import print_line, progress
+from datavector.apps.simulation.virtual_agent import VirtualAgent
+from datavector.apps.simulation.virtual_aggregator import InProcessJobRunner, VirtualAggregator
+from datavector.artifacts.base_model import BaseModelFolder
+from datavector.data import DecodedImages
+from datavector.training.settings import TrainSettings
+from datavector.training.train import TrainResult, train
+from datavector.utils.clock import utc_now
+from datavector.utils.console import print_line
+from datavector.utils.fs import link_or_copy
 
 
-class ScheduledRun(VirtualConsortium):
-    """One run of a schedule. Trainings and jobs keep their results, so that an interrupted run resumes."""
-
-    aggregator: VirtualAggregator
+class ScheduledRun:
+    """One run of a schedule. Only the trainings are kept, so that an interrupted run soon catches up."""
 
     def __init__(self, federation: Federation, schedule: Schedule) -> None:
-        if schedule.expects_members:
-            spec = federation.policy.spec.model_copy(update={"expected_members": tuple(federation.hospitals)})
-            federation = replace(federation, policy=federation.policy.model_copy(update={"spec": spec}))
         self._federation = federation
-        self._is_accepted: dict[tuple[str, str], bool] = {}  # by hospital and version
-        aggregator = federation.start_aggregator(f"schedule-{_digest(f'{schedule} {federation.policy.spec}')}")
-        agents = (
-            VirtualAgent(name, federation.settings, timing.trains, starts_at=BEGINNING + timing.joins)
-            for name, timing in schedule.timings.items()
-            if name in federation.hospitals
-        )
-        super().__init__(aggregator, agents)
+        self._schedule = schedule
+        self._releases: dict[str, TimedRelease] = {}
+        self._notes: list[str] = []
 
     def timeline(self) -> Timeline:
-        """Let time pass until nothing happens any more, and evaluate every release."""
-        self.run()
-        releases = [*map(self._score, self.aggregator.releases)]
-        return Timeline(releases, [*map(self._cost, self.agents.values())], [*dict.fromkeys(self.aggregator.notes)])
-
-    def accepts(self, agent: VirtualAgent, version: ModelVersion) -> bool:
-        key = (agent.name, version.name)
-        if key not in self._is_accepted:
-            self._is_accepted[key] = self._federation.accepts(self.aggregator, agent.name, version)
-        return self._is_accepted[key]
-
-    def evaluate(self, agent: VirtualAgent, version: ModelVersion, *, with_statistics: bool) -> None:
-        if with_statistics:
-            self._federation.send_statistics(self.aggregator, agent.name, version)
-
-    def upload(self, agent: VirtualAgent, training: RunningTraining) -> None:
+        """Let time pass until nothing happens any more."""
         federation = self._federation
-        aggregator = self.aggregator
-        request = training.request
-        generation = request.generation if request else 0
-        start = request.start_version.name if request and request.start_version else None
-        print_line(f"[{format_time(aggregator.now - BEGINNING)}] Training: {agent.name}, generation {generation}")
-        with progress("training") as show:
-            if request is None:
-                path = federation.train(agent.name, on_step=show)
-            else:
-                path = federation.vector_path(agent.name, _digest(training.name))
-                if not path.is_file():
-                    weights = aggregator.store.weights(start) if start else None
-                    federation.write_trained_vector(agent.name, path, Start(weights, training.name), show)
-        top_up_of = 1 if request and not start else None
-        federation.upload(aggregator, agent.name, path, generation=generation, start=start, top_up_of=top_up_of)
+        members = {"expected_members": tuple(federation.hospitals)} if self._schedule.expects_members else {}
+        policy = federation.policy.model_copy(update={"spec": federation.policy.spec.model_copy(update=members)})
+        folder = federation.folder / "schedule"
+        shutil.rmtree(folder, ignore_errors=True)
+        self._store = store = Store(folder / "store")
+        store.import_base(federation.base.path)
+        with closing(SqliteRegistry(store.root / REGISTRY_FILE)) as registry:
+            registry.set_policies([policy])
+            aggregator = VirtualAggregator(store, registry, InProcessJobRunner(store.root), self._on_event)
+            consortium = VirtualConsortium(folder, aggregator)
+            with consortium.running():
+                consortium.agents = {name: self._create_agent(consortium, name) for name in federation.hospitals}
+                consortium.run_until()
+            served = {version.name for version in registry.versions() if version.is_served}
+        shutil.rmtree(folder / "states")
+        releases = [release._replace(is_served=name in served) for name, release in self._releases.items()]
+        agents = consortium.agents.items()
+        self._notes += [f"the agent of {name} has exited: {error}" for name, agent in agents for error in agent.errors]
+        return Timeline(releases, [self._cost(name, agent) for name, agent in agents], self._notes)
+
+    def _create_agent(self, consortium: VirtualConsortium, name: str) -> VirtualAgent:
+        federation = self._federation
+        # The manifest has the standard columns and the classes' names, and only the images with consent.
+        kept = federation.settings.require_data().model_dump(include={"validation", "test", "max_corrupt"})
+        data = Data(path=federation.folder / "hospitals" / f"{name}.csv", **kept)
+        changes = {"data": data, "policy": None, "base": None, "offline_dir": None, "personalised_model": False}
+        settings = consortium.enrol(name, federation.settings.model_copy(update=changes))
+        check_state(settings)
+        Identity().write(StateFolder(settings.state), vector_secret=federation.secret(name).decode())
+        timing = self._schedule.timings[name]
+        return _ScheduledAgent(settings, consortium.aggregator, timing.trains, BEGINNING + timing.joins, federation)
+
+    def _on_event(self, resource: Resource, reason: str, message: str) -> None:
+        if isinstance(resource, DataVector) and reason == QUARANTINED:
+            self._notes.append(f"the vector of {resource.spec.hospital} is quarantined: {resource.quarantine_reason}")
+        elif reason == Phase.FAILED:
+            self._notes.append(message)
+        elif isinstance(resource, ModelVersion) and reason == Phase.READY and resource.name not in self._releases:
+            self._releases[resource.name] = self._score(resource)  # at once, as later versions displace its files
 
     def _score(self, version: ModelVersion) -> TimedRelease:
-        print_line(f"Evaluating {version.name}")
+        elapsed = utc_now() - BEGINNING
+        print_line(f"[{format_time(elapsed)}] Scoring {version.name}")
         evaluator = self._federation.evaluator
-        logits = evaluator.test_logits(self.aggregator.store.weights(version.name))
+        row = evaluator.row(RowKind.MERGED, version.name, evaluator.test_logits(self._store.weights(version.name)))
         generations = [entry.generation for entry in version.summed_inputs]
-        return TimedRelease(
-            time=(version.status.ready_at or BEGINNING) - BEGINNING,
-            row=evaluator.row(RowKind.MERGED, version.name, logits),
-            vectors=[generations.count(number) for number in range(version.spec.generation + 1)],
-            has_final_head=version.has_final_head,
-            is_served=version.name in self.aggregator.served,
-        )
+        vectors = [generations.count(number) for number in range(version.spec.generation + 1)]
+        return TimedRelease(elapsed, row, vectors, is_served=False)
 
-    def _cost(self, agent: VirtualAgent) -> HospitalCost:
-        base = self._federation.base
-        downloaded = (base.path / BASE_WEIGHTS_FILE).stat().st_size + len(agent.downloads) * base.trainable_layout.size
-        uploaded = agent.trainings * base.vector_layout.size
-        return HospitalCost(agent.name, agent.trainings, agent.connections, uploaded / 1e6, downloaded / 1e6)
+    def _cost(self, name: str, agent: VirtualAgent) -> HospitalCost:
+        work = agent.work
+        uploaded = work.trainings * self._federation.base.vector_layout.size
+        return HospitalCost(name, work.trainings, work.connections, uploaded / 1e6, work.bytes_down / 1e6)
 
 
-def _digest(text: str) -> str:
-    return hashlib.sha256(text.encode()).hexdigest()[:12]
+@dataclass
+class _ScheduledAgent(VirtualAgent):
+    federation: Federation
+
+    def train(
+        self,
+        base: BaseModelFolder,
+        images: DecodedImages,
+        validation: DecodedImages,
+        settings: TrainSettings,
+        folder: Path,
+        **options: Any,
+    ) -> TrainResult:
+        """Train in the federation's folder, which may have the result already, and copy that to the agent's."""
+        print_line(f"[{format_time(utc_now() - BEGINNING)}] Training: {self.settings.hospital}")
+        kept = self.federation.training_folder(self.settings.hospital or "", settings.seed)
+        result = train(base, images, validation, settings, kept, **options)
+        shutil.copytree(kept, folder, dirs_exist_ok=True, copy_function=lambda *paths: link_or_copy(*map(Path, paths)))
+        self.pass_training_time()
+        return result

@@ -1,106 +1,116 @@
-"""The aggregator's real planner and merge job, on a virtual clock and without a network."""
+"""The embedded aggregator without a socket, child processes or timers. `consortium` runs it on a virtual clock."""
 
 from __future__ import annotations
 
-from dataclasses import replace
+import asyncio
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any
+from types import SimpleNamespace
 
-from aggregator.control.planning.policy_state import PolicyState
+import grpc
+
+from aggregator.control.executor import EventSink
+from aggregator.control.job_runner import JobRunner
+from aggregator.control.planning.actions import Action, WakeAt
+from aggregator.control.planning.snapshot import Snapshot
+from aggregator.control.reconciler import Reconciler
+from aggregator.control.registry import Registry
+from aggregator.embedded.jobs import SubprocessJobRunner
 from aggregator.job import build_version
-from aggregator.resources.common import Artifact, Metadata, Resource
-from aggregator.resources.vector import QUARANTINED, DataVector, VectorSpec, VectorStatus, last_sequence
-from aggregator.resources.version import ModelVersion, Phase, newest_served
+from aggregator.receiver.service import SERVICE, Receiver
+from aggregator.resources.version import ModelVersion
+from aggregator.settings import Limits, ReceiverSettings, Tls
 from aggregator.store.files import Store
-from datavector.apps.simulation.memory_aggregator import MemoryAggregator
-from datavector.artifacts.vector import vector_name
-from datavector.head.ridge import FeatureStatistics
-from datavector.utils.fs import link_or_copy, sha256_file
+from datavector.utils.clock import utc_now
+from datavector.wire.error_status import error_from_status
 
-BEGINNING = datetime(2000, 1, 1, tzinfo=UTC)
+NEVER = datetime.max.replace(tzinfo=UTC)
+UNUSED_TLS = Tls(certificate=Path("unused"), key=Path("unused"), ca=Path("unused"))
+# The receiver's timer, which would reset the count of calls every minute, does not run.
+RECEIVER_SETTINGS = ReceiverSettings(tls=UNUSED_TLS, limits=Limits(calls_per_minute=10**9))
 
 
-class VirtualAggregator(MemoryAggregator):
-    """Goes on from one policy's state. It erases no file of the store, so a second run finds every job's result.
+class InProcessJobRunner(SubprocessJobRunner):
+    """Builds each version at once, in this process."""
+
+    def start(self, version: ModelVersion) -> None:
+        build_version(Store(self._store), version.name)
+
+
+class _StrictReconciler(Reconciler):
+    """Raises errors instead of retrying, and skips the rounds that only look for changes by other processes."""
+
+    def _next_round_time(self, _snapshot: Snapshot, plan: Mapping[str, list[Action]], _errors: object) -> datetime:
+        times = [action.time for actions in plan.values() for action in actions if isinstance(action, WakeAt)]
+        return min([*times, self.jobs.next_check_time() or NEVER])
+
+    def _log_error(self, error: Exception) -> None:
+        raise error
+
+
+@dataclass
+class VirtualAggregator:
+    """A reconciler and a receiver.
 
     Attributes:
-        releases: every version that has become Ready, in order, as it was then.
-        notes: on quarantined vectors and failed versions.
-        served: the names of the versions that clients have got.
+        due_at: when `step` must be called next.
+        changed_at: when a vector, a version or a policy's status last changed.
     """
 
-    def __init__(self, store: Store, state: PolicyState, now: datetime = BEGINNING) -> None:
-        assert state.base  # noqa: S101  a simulation always has one
-        super().__init__([state.policy], state.base, now)
-        self.store = store
-        self.releases: list[ModelVersion] = []
-        self.notes: list[str] = []
-        self.served: set[str] = set()
-        self._building: set[str] = set()
-        for vector in state.vectors:
-            self.add_vector(vector)
-        for version in state.versions:
-            self.registry.add(version)
-        self.files.on_disk.update(version.name for version in state.ready)
-        self.files.released.update(state.released)
-        self.files.feature_statistics.update(state.feature_statistics)
-        if state.update:
-            self.files.save_update(state.policy.name, state.update)
+    store: Store
+    registry: Registry
+    jobs: JobRunner
+    on_event: EventSink
+    due_at: datetime = NEVER
+    changed_at: datetime = NEVER
 
-    def receive_vector(self, hospital: str, file: Path, **announcement: Any) -> None:
-        """Store a vector, as the receiver does. `announcement` has further fields of its spec."""
-        base_digest = self.base.digest
-        sha256 = sha256_file(file)
-        blob = self.store.blob(hospital, f"sha256:{sha256}")
-        if not blob.is_file():
-            link_or_copy(file, blob)
-        spec = VectorSpec(
-            hospital=hospital,
-            base_model_ref=base_digest,
-            sequence=1 + last_sequence(self.state.vectors, hospital, base_digest),
-            artifact=Artifact(digest=f"sha256:{sha256}", size=file.stat().st_size),
-            **announcement,
+    def start(self) -> None:
+        """Start with nothing in memory, as a new process does."""
+        self._content: object = None
+        self._reconciler = _StrictReconciler(
+            self.store, self.registry, self.jobs, self._on_settled, on_event=self.on_event
         )
-        metadata = Metadata(name=vector_name(hospital, base_digest, sha256))
-        self.add_vector(DataVector(metadata=metadata, spec=spec, status=VectorStatus(stored_at=self.now)))
+        self._handlers = Receiver(self.store, RECEIVER_SETTINGS, self.wake)._build_handlers()
+        self.step()
 
-    def receive_statistics(self, hospital: str, backbone: str, statistics: FeatureStatistics) -> None:
-        self.store.save_feature_statistics(backbone, hospital, statistics)
-        self.reuse_statistics(hospital, backbone)
+    def wake(self) -> None:
+        self.due_at = utc_now()
 
-    def reuse_statistics(self, hospital: str, backbone: str) -> bool:
-        """Receive the statistics that the store has already, and return whether it has any.
+    def step(self) -> None:
+        self.due_at = self._reconciler.reconcile()
 
-        Another release or processor would compute other ones. A repeated simulation would then replace its model,
-        and keep the scores of the old model.
-        """
-        stored = self.store.feature_statistics(backbone).get(hospital)
-        if stored:
-            self.add_statistics(hospital, backbone, replace(stored, at=self.now))
-        return stored is not None
+    def call(self, certificate: bytes, method: str, requests: Iterable[bytes]) -> list[bytes]:
+        """Serve one gRPC call of the certificate's holder, and return its replies."""
+        handler = self._handlers.service(SimpleNamespace(method=f"/{SERVICE.full_name}/{method}"))
+        context = _CallContext(certificate, map(handler.request_deserializer or bytes, requests))
+        reply = asyncio.run((handler.stream_unary or handler.stream_stream)(None, context))
+        return [*map(handler.response_serializer, context.replies if reply is None else [reply])]
 
-    def reconcile(self) -> datetime | None:
-        due_at = super().reconcile()
-        if served := newest_served(self.state.versions):
-            self.served.add(served.name)
-        return due_at
+    def _on_settled(self, snapshot: Snapshot, statuses: dict[str, str]) -> None:
+        content = (snapshot.vectors, snapshot.versions, statuses)
+        if content != self._content:
+            self._content = content
+            self.changed_at = utc_now()
 
-    def run_until_idle(self) -> None:
-        while due_at := self.reconcile():
-            self.now = due_at
 
-    def finish_job(self, version: ModelVersion) -> None:
-        self.store.write_version(version.name, version.dump())
-        self.files.reports[version.name] = build_version(self.store, version.name)
-        self._building.add(version.name)
+@dataclass
+class _CallContext:
+    """Stands in for gRPC's `ServicerContext`."""
 
-    def on_event(self, resource: Resource, reason: str, message: str) -> None:
-        if isinstance(resource, DataVector) and reason == QUARANTINED:
-            self.notes.append(f"the vector of {resource.spec.hospital} is quarantined: {resource.quarantine_reason}")
-        elif reason == Phase.FAILED:
-            self.notes.append(message)
-        elif isinstance(resource, ModelVersion) and reason == Phase.READY and resource.name in self._building:
-            self._building.remove(resource.name)
-            self.releases.append(resource)
-            self.store.record_release(resource.spec.backbone_id, resource.added_vectors)
+    certificate: bytes
+    requests: Iterator[object]
+    replies: list[object] = field(default_factory=list)
+
+    def auth_context(self) -> dict[str, list[bytes]]:
+        return {"ssl_tls_version": [b"TLSv1.3"], "x509_pem_cert": [self.certificate]}
+
+    async def read(self) -> object:
+        return next(self.requests, grpc.aio.EOF)
+
+    async def write(self, reply: object) -> None:
+        self.replies.append(reply)
+
+    async def abort(self, code: grpc.StatusCode, details: str, trailers: Iterable[tuple[str, str | bytes]]) -> None:
+        raise error_from_status(code, details, trailers)
