@@ -4,22 +4,60 @@ from __future__ import annotations
 
 import shutil
 import uuid
+from collections import defaultdict
 from pathlib import Path
 
 import pytest
 
 from aggregator.cluster.api_client import KubernetesClient
 from aggregator.cluster.registry import ClusterRegistry
-from aggregator.control.registry import Registry
+from aggregator.control.registry import Registry, deleted_error, with_resource_version, with_saved_status
 from aggregator.embedded.registry import REGISTRY_FILE, SqliteRegistry, approve, retry
 from aggregator.resources.common import Resource
+from aggregator.resources.policy import MergePolicy
+from aggregator.resources.vector import Consent
 from aggregator.resources.version import ModelVersion
-from datavector.apps.simulation.memory_aggregator import MemoryRegistry
 from datavector.errors import ApiUnavailable
 from devcluster.client import Cluster
-from tests.cluster.aggregation import Namespace
+from tests.cluster.aggregation import Namespace, manifest
 
 KUBERNETES = pytest.param("kubernetes", marks=pytest.mark.kubernetes)
+
+
+class MemoryRegistry(Registry):
+    """Resources, by kind and name. Unlike the product's registries, it can be copied."""
+
+    def __init__(self) -> None:
+        self._resources = defaultdict(dict)
+
+    def all(self, kind):
+        return [*self._resources[kind].values()]
+
+    def add(self, resource):
+        return self._resources[type(resource)].get(resource.name) or self._write(resource)
+
+    def save(self, resource) -> None:
+        self._write(with_saved_status(self._require(resource), resource))
+
+    def withdraw(self, vector) -> None:
+        stored = self._require(vector)
+        self._write(stored.model_copy(update={"spec": stored.spec.model_copy(update={"consent": Consent.WITHDRAWN})}))
+
+    def remove(self, resource) -> None:
+        self._resources[type(resource)].pop(resource.name, None)
+
+    def set_policies(self, policies) -> None:
+        for policy in policies:
+            self._write(policy.model_copy(update={"status": self.add(policy).status}))
+
+    def _require(self, resource):
+        if resource.name not in self._resources[type(resource)]:
+            raise deleted_error(resource)
+        return self._resources[type(resource)][resource.name]
+
+    def _write(self, resource):
+        written = self._resources[type(resource)][resource.name] = with_resource_version(resource, uuid.uuid4().hex)
+        return written
 
 
 class Backend:
@@ -43,6 +81,9 @@ class Backend:
 
     def refresh(self) -> None:
         """Let the registry see what others have changed, as the operator's watches do."""
+
+    def set_policy(self, policy: MergePolicy) -> None:
+        self.registry.set_policies([policy])
 
     def delete(self, resource: Resource) -> None:
         self.registry.remove(resource)
@@ -104,6 +145,10 @@ class KubernetesBackend(Backend):
         except ApiUnavailable:  # the server is still filling its own cache of a new CRD
             return False
         return True
+
+    def set_policy(self, policy: MergePolicy) -> None:
+        self.space.apply(manifest(policy))
+        self.refresh()
 
     def delete(self, resource: Resource) -> None:
         self.space.delete(f"{resource.plural}/{resource.name}")

@@ -13,7 +13,6 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import pytest
 
 from aggregator.control.job_runner import JobFailure
@@ -43,22 +42,23 @@ def merge_steps(store: Store, name: str) -> Iterator[None]:
     spec = ModelVersion.parse(store.read_version(name)).spec
     inputs = [store.blob(entry.hospital, entry.digest) for entry in spec.inputs if not entry.is_inherited]
     if spec.start:
-        inputs.append(store.weights(spec.start))
+        inputs.append(store.start_weights(spec.start))
     tags = join_tags(tags_in(*inputs))
-    with atomic_write(store.weights(name)) as file:
-        file.write(b"merged head" + name.encode() + tags)
-    yield
-    write_json(store.screening_marker(spec.backbone_id), "HARM")
-    with store.weights(name).open("r+b") as file:  # in place, as `replace_tensors` does
-        file.write(b"fitted head")
-    store.save_projection(spec.backbone_id, np.frombuffer(tags, dtype=np.uint8))
-    yield
+    for path, head in ((store.start_weights(name), b"shared head"), (store.weights(name), b"adapted head")):
+        with atomic_write(path) as file:
+            file.write(head + name.encode() + tags)
+        yield
+    yield from release_steps(store, name, name.encode() + tags)
+
+
+def release_steps(store: Store, name: str, model: bytes, outliers: Mapping[str, str] = {}) -> Iterator[None]:
+    """Write a release whose model's file has these bytes, and then the job's report."""
     release = store.release(name)
     if not release.exists():
         partial = release.with_name(f".{name}.partial")
         shutil.rmtree(partial, ignore_errors=True)
         (partial / MODEL_FILE).parent.mkdir(parents=True)
-        (partial / MODEL_FILE).write_bytes(name.encode() + tags)
+        (partial / MODEL_FILE).write_bytes(model)
         for file_name in (PROBES_FILE, LABELS_FILE, TRITON_CONFIG_FILE):
             (partial / file_name).write_text(file_name)
         write_json(partial / DESCRIPTION_FILE, {"format": RELEASE_FORMAT, "version": name, "evaluation": None})
@@ -67,7 +67,7 @@ def merge_steps(store: Store, name: str) -> Iterator[None]:
         partial.rename(release)
     yield
     evaluation = {"site": None, "hospitals": {}, "all": None}
-    store.write_report(name, {"outliers": {}, "head": {"kind": "site"}, "evaluation": evaluation, "weights_sha256": ""})
+    store.write_report(name, {"outliers": dict(outliers), "evaluation": evaluation, "weights_sha256": ""})
 
 
 class SteppedJobs:

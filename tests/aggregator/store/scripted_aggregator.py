@@ -19,22 +19,17 @@ from unittest.mock import patch
 import pytest
 
 from aggregator.control.executor import execute_action
-from aggregator.control.planning.erasures import needed_vectors
 from aggregator.control.reconciler import Reconciler
 from aggregator.control.registry import Registry
-from aggregator.receiver.evaluations import Evaluations
-from aggregator.receiver.metrics import Metrics
 from aggregator.receiver.resource_view import ResourceView
 from aggregator.receiver.uploads import parse_announcement
 from aggregator.resources.common import utc_now
-from aggregator.resources.vector import DataVector
-from aggregator.resources.version import ModelVersion, newest_ready, newest_served
+from aggregator.resources.version import ModelVersion, newest_ready
 from aggregator.store.backup import BackupRepository, restore, save
 from aggregator.store.backup_layout import parse_backup_time, walk_store
 from aggregator.store.backup_target import FolderTarget
 from aggregator.store.deny_list import ParsedDenyList, sync_deny_list
 from aggregator.store.files import Store
-from aggregator.store.marks import save_mark
 from aggregator.store.restore_hold import RestoreHold, mark_hospitals
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.release import MODEL_FILE
@@ -69,22 +64,6 @@ class Loss(NamedTuple):
 
 
 @dataclass
-class Erasure:
-    """A request of `patient erase`, which only the hospital knows.
-
-    Attributes:
-        mark: The last sequence that it lists.
-        digests, results: The listed vectors, and the versions with listed evaluation results.
-    """
-
-    hospital: str
-    mark: int
-    digests: set[str]
-    results: set[str]
-    is_withdrawn: bool = False
-
-
-@dataclass
 class Expected:
     """What the test knows independently of the aggregator. Vectors are identified by their tags.
 
@@ -94,7 +73,6 @@ class Expected:
         backed_up: Those of them that a finished backup has seen.
         withdrawn_on_behalf: Never to be served again, even if lost: a denied hospital cannot repeat them.
         denied: The deny list in the chart's values.
-        results: By hospital, the versions that it has evaluated.
     """
 
     tags: dict[str, bytes] = field(default_factory=dict)
@@ -102,8 +80,6 @@ class Expected:
     backed_up: set[bytes] = field(default_factory=set)
     withdrawn_on_behalf: set[bytes] = field(default_factory=set)
     denied: set[str] = field(default_factory=set)
-    results: dict[str, set[str]] = field(default_factory=dict)
-    erasures: list[Erasure] = field(default_factory=list)
 
 
 class Aggregator:
@@ -159,53 +135,14 @@ class Aggregator:
         self.store.blob(hospital, sha256).parent.mkdir(exist_ok=True)
         self.store.blob(hospital, sha256).write_bytes(content)
         vector = parse_announcement(hospital, self.base, info, start)
-        marks = [erasure.mark for erasure in self._erasures_of(hospital) if not erasure.is_withdrawn]
-        if marks and not start:
-            save_mark(self.store, vector, max(marks), view.by_name(DataVector))
         view.add(vector.with_status(stored_at=utc_now()))
 
     def evaluate(self, hospital: str) -> None:
         version = self._offered_version(ResourceView(self.root))
         if version is None or hospital in self.expected.denied:
             return
-        statistics = {"hospital": hospital, "sums": join_tags(tags_in(self.store.weights(version.name))).decode()}
-        write_json(self.root / "visits" / version.spec.backbone_id / f"{hospital}.json", statistics)
         evaluation = {"confusion": [[5, 0], [0, 5]], "bins": [[0, 0, 0]]}
         write_json(self.store.version(version.name) / "evaluations" / f"{hospital}.json", evaluation)
-        self.expected.results.setdefault(hospital, set()).add(version.name)
-        for erasure in self._erasures_of(hospital):  # the new results replace the listed ones
-            erasure.results.discard(version.name)
-
-    def request_erasure(self, hospital: str) -> None:
-        """List all that a hospital has sent, and upload the replacement."""
-        digests = {digest for digest, tag in self.expected.tags.items() if hospital.encode() in tag}
-        results = set(self.expected.results.get(hospital, ()))
-        self.expected.erasures.append(Erasure(hospital, len(self.expected.tags), digests, results))
-        self.upload(hospital)
-
-    def contact(self, hospital: str, *, is_overdue: bool = False) -> None:
-        """Repeat a hospital's finished erasures, and finish those that are overdue, or that nobody needs any more."""
-        if hospital in self.expected.denied:
-            return
-        for erasure in self._erasures_of(hospital):
-            view = ResourceView(self.root)
-            needed = {
-                f"sha256:{sha256}"
-                for _, sha256 in needed_vectors(hospital, self.policy, view.versions(), {}, utc_now())
-            }
-            is_unneeded = needed.isdisjoint(erasure.digests)
-            if not (is_unneeded or is_overdue or erasure.is_withdrawn):
-                continue
-            served = newest_served(view.versions())
-            request = WithdrawRequest(sent=self._to_messages(erasure.digests), results=erasure.results, only_sent=True)
-            view.withdraw(hospital, request)
-            Evaluations(self.store, view, Metrics(), lambda: None).withdraw(hospital, request)
-            assert not is_unneeded or newest_served(view.versions()) == served, "an early withdrawal revokes the model"
-            erasure.is_withdrawn = True
-            self.expected.withdrawn.update(self.expected.tags[digest] for digest in erasure.digests)
-
-    def _erasures_of(self, hospital: str) -> list[Erasure]:
-        return [erasure for erasure in self.expected.erasures if erasure.hospital == hospital]
 
     def _to_messages(self, digests: Iterable[str]) -> list[SentVector]:
         return [SentVector(base_digest=self.base.digest, sha256=digest.removeprefix("sha256:")) for digest in digests]
@@ -356,16 +293,8 @@ class Aggregator:
     # --- Invariants
 
     def check_settled(self) -> None:
-        """Let everything finish, including the deadlines of erasures, and check the invariants."""
-        erasures = [erasure for erasure in self.expected.erasures if erasure.hospital not in self.expected.denied]
-        for hospital in sorted({erasure.hospital for erasure in erasures}):
-            self.contact(hospital, is_overdue=True)
+        """Let everything finish, and check the invariants."""
         self.settle()
-        for erasure in erasures:
-            with_results = {
-                path.parents[1].name for path in self.root.glob(f"versions/*/evaluations/{erasure.hospital}.json")
-            }
-            assert not with_results & erasure.results, "the store keeps listed results"
         (policy,) = self.registry.policies()
         assert policy.condition("Ready").status == "True", f"the policy is stopped: {policy.status.waiting_for}"
         link = self.root / "releases" / POLICY
@@ -374,7 +303,7 @@ class Aggregator:
             assert link.readlink().name == policy.status.served_version, "the status and the link disagree"
             assert (link / MODEL_FILE).is_file(), "the served release does not exist"
             assert not compare_checksums(link), "the served release fails verification"
-            assert self.store.weights(link.readlink().name).read_bytes().startswith(b"fitted head")
+            assert self.store.weights(link.readlink().name).read_bytes().startswith(b"adapted head")
             assert not tags_in(link / MODEL_FILE) & self.expected.withdrawn_on_behalf, "a revoked model is served"
         files = [Path(folder, name) for folder, _, names in os.walk(self.root) for name in names]
         kept = [path for path in files if path.name != "reserve" and tags_in(path) & self.expected.withdrawn]
@@ -395,13 +324,11 @@ class Aggregator:
 def skip_slow_parts(monkeypatch: pytest.MonkeyPatch) -> None:
     seconds = itertools.count()
 
-    class TickingClock(datetime):
-        @classmethod
-        def now(cls, tz: object = None) -> Any:  # backups are named by the second
-            return datetime(2030, 1, 1, tzinfo=UTC) + timedelta(seconds=next(seconds))
+    def backup_time() -> datetime:  # backups are named by the second
+        return datetime(2030, 1, 1, tzinfo=UTC) + timedelta(seconds=next(seconds))
 
     skip_rendering(monkeypatch)
-    monkeypatch.setattr("aggregator.store.backup.datetime", TickingClock)
+    monkeypatch.setattr("aggregator.store.backup.utc_now", backup_time)
     monkeypatch.setattr("aggregator.store.backup.ThreadPoolExecutor", lambda _: nullcontext(SimpleNamespace(map=map)))
     monkeypatch.setattr("aggregator.control.reconciler.ensure_reserve", lambda _: None)
     monkeypatch.setattr("os.fsync", lambda _: None)

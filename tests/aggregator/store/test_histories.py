@@ -19,8 +19,7 @@ from aggregator.control.reconciler import Reconciler
 from aggregator.job import build_version
 from aggregator.store.backup_layout import walk_store
 from aggregator.store.files import Store
-from datavector.apps.simulation.memory_aggregator import MemoryRegistry
-from tests.aggregator.registries.backends import MemoryBackend
+from tests.aggregator.registries.backends import MemoryBackend, MemoryRegistry
 from tests.aggregator.store.cheap_merge import SteppedJobs, merge_steps, skip_rendering
 from tests.aggregator.store.scripted_aggregator import HOSPITALS, Aggregator, Loss, Overlap, skip_slow_parts
 from tests.peers.serving import make_base, policy_for_base

@@ -1,0 +1,172 @@
+"""A random history of a consortium, which checks the promises as it goes."""
+
+from __future__ import annotations
+
+import random
+from datetime import timedelta
+
+from agent.transport.erasure_request import unconfirmed_erasures
+from datavector.errors import AlreadyWithdrawn
+from tests.histories.consortium import DAY, HOUR, MINUTE, WEEK, Consortium, open_consortium
+from tests.histories.hospital import Training
+from tests.histories.promises import revealed_groups, served_patients
+
+EVENTS = 10
+PAUSES = (0 * MINUTE, 20 * MINUTE, 40 * MINUTE, 2 * HOUR, 2 * HOUR, DAY, 3 * DAY)
+
+
+def play(seed: int, backend=None) -> History:
+    rng = random.Random(seed)
+    hospitals = "abcde"[: rng.randint(3, 5)]
+    together = rng.choice((2, 2, 2, 3))
+    spec = {
+        "trigger": {
+            "minHospitals": together,
+            "together": together,
+            "minIntervalSeconds": rng.choice((0, 0, 5 * 86400)),
+        },
+        "generations": {"most": rng.choice((0, 1, 1, 1, 2))},
+        "historyLimit": rng.choice((1, 5)),
+        "expectedMembers": rng.choice((None, [*hospitals])),
+    }
+    print(spec)
+    with open_consortium(backend, **spec) as consortium:
+        history = History(consortium, rng, hospitals)
+        history.run()
+    return history
+
+
+class History:
+    """Lets things happen to a consortium, and then lets it come to rest.
+
+    Attributes:
+        withdrawn: the trainings whose withdrawal an aggregator has confirmed.
+        served: after each event, the hospitals in the served model.
+    """
+
+    def __init__(self, consortium: Consortium, rng: random.Random, hospitals: str) -> None:
+        self.consortium = consortium
+        self.random = rng
+        self.periods = {name: rng.choice((None, None, None, DAY, WEEK)) for name in hospitals}
+        self.withdrawn: set[Training] = set()
+        self.served: list[list[str]] = []
+        self._departed: set[str] = set()
+        self._stopped: set[str] = set()
+        self._erased: list[tuple[str, str]] = []
+        self._outliers: set[str] = set()
+        self._has_backup = self._has_lost_work = False
+        consortium.jobs.duration = rng.choice((timedelta(), 15 * MINUTE))
+        consortium.aggregator.after_round.append(self._check_served)
+        consortium.aggregator.after_download.append(self._check_version)
+
+    def run(self) -> None:
+        consortium = self.consortium
+        for name in [*self.periods][: self.random.randint(2, len(self.periods))]:
+            self._start(name)
+        events = [self.join, self.add_images, self.withdraw_or_rejoin, self.back_up_or_restore] * 2
+        events += [self.stop_or_return, self.erase, self.kill_agent, self.kill_aggregator, self.spoil_job]
+        for _ in range(EVENTS):
+            consortium.run(self.random.choice(PAUSES))
+            self._note_erasures()
+            self.served.append(sorted(served_patients(consortium)))
+            event, hospital = self.random.choice(events), self.random.choice([*consortium.agents])
+            print(f"{consortium.now:%j %H:%M} --- {event.__name__} {hospital}")
+            event(hospital)
+        self._come_to_rest()
+        self.served.append(sorted(served_patients(consortium)))
+        assert not revealed_groups(consortium, consortium.policy.spec.trigger.min_cohort_size - 1)
+
+    # --- Events
+
+    def join(self, _hospital: str) -> None:
+        for name in [name for name in self.periods if name not in self.consortium.agents][:1]:
+            self._start(name)
+
+    def add_images(self, hospital: str) -> None:
+        self.consortium.add_images(hospital)
+
+    def stop_or_return(self, hospital: str) -> None:
+        if hospital in self._stopped:
+            self._start(hospital)
+        else:
+            self.consortium.stop(hospital)
+            self._stopped.add(hospital)
+
+    def withdraw_or_rejoin(self, hospital: str) -> None:
+        if hospital in self._departed:
+            self.consortium.rejoin(hospital)
+            self._departed.remove(hospital)
+        elif self.consortium.sent[hospital]:
+            self.consortium.withdraw(hospital)
+            self._departed.add(hospital)
+            self.withdrawn |= self.consortium.sent[hospital]
+
+    def erase(self, hospital: str) -> None:
+        if self.consortium.sent[hospital] and hospital not in self._departed:
+            self._erased.append((hospital, self.consortium.erase(hospital, self.random.choice((0 * DAY, 28 * DAY)))))
+
+    def kill_agent(self, hospital: str) -> None:
+        self.consortium.agents[hospital].calls_until_kill = self.random.randint(1, 8)
+
+    def kill_aggregator(self, _hospital: str) -> None:
+        self.consortium.aggregator.actions_until_kill = self.random.randint(1, 10)
+
+    def back_up_or_restore(self, _hospital: str) -> None:
+        if self._has_backup and self.random.random() < 0.8:
+            self.consortium.restore(loses_resources=self.random.random() < 0.5)
+        else:
+            self.consortium.back_up()
+            self._has_backup = True
+
+    def spoil_job(self, hospital: str) -> None:
+        """From now on, jobs fail, or quarantine a hospital's vectors. The second such event ends that."""
+        jobs = self.consortium.jobs
+        jobs.fails = jobs.is_outlier = lambda _: False
+        match "" if self._has_lost_work else self.random.choice(("failure", "quarantine")):
+            case "failure":
+                generation = self.random.randint(0, 1)
+                jobs.fails = lambda version: version.spec.generation == generation
+            case "quarantine":
+                jobs.is_outlier = lambda entry: entry.hospital == hospital
+        self._has_lost_work = True
+
+    def _start(self, hospital: str) -> None:
+        self._stopped.discard(hospital)
+        self.consortium.start(hospital, every=self.periods[hospital], trains=self.random.choice((30, 90)) * MINUTE)
+
+    # --- Promises
+
+    def _come_to_rest(self) -> None:
+        """Let every hospital connect, with as many members as a model needs."""
+        consortium = self.consortium
+        consortium.jobs.fails = consortium.jobs.is_outlier = lambda _: False
+        for name in sorted(self._stopped | self.periods.keys() - consortium.agents.keys()):
+            self._start(name)
+        while len(self.periods) - len(self._departed) < consortium.policy.spec.trigger.min_hospitals:
+            self.withdraw_or_rejoin(min(self._departed))
+        members = self.periods.keys() - self._departed
+        consortium.run(max(filter(None, self.periods.values()), default=DAY) + 3 * HOUR)
+        if self._has_lost_work:  # a quarantined hospital, or a failed first merge, waits for other data
+            consortium.add_images(*sorted(members))
+            consortium.run(max(filter(None, self.periods.values()), default=DAY) + 3 * HOUR)
+        consortium.finish_updates()
+        self._note_erasures()
+        assert not self._erased, "an erasure is still open"
+        self._check_served()
+        assert served_patients(consortium).keys() == members
+        exits = [error for agent in consortium.agents.values() for error in agent.errors]
+        assert all(isinstance(error, AlreadyWithdrawn) for error in exits), exits
+
+    def _note_erasures(self) -> None:
+        for hospital, patient in [*self._erased]:
+            if not unconfirmed_erasures(self.consortium.agents[hospital].state.ledger):
+                self._erased.remove((hospital, patient))
+                self.withdrawn |= {sent for sent in self.consortium.sent[hospital] if patient in sent.patients}
+
+    def _check_served(self) -> None:
+        if self.consortium.served:
+            self._check_version(self.consortium.served.name)
+
+    def _check_version(self, name: str) -> None:
+        trainings = self.consortium.trainings_in(self.consortium.versions[name])
+        assert self.withdrawn.isdisjoint(trainings), f"{name} is given out with a withdrawn vector"

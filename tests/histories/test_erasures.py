@@ -1,0 +1,82 @@
+"""`patient erase` with real agents: the hospital replaces its uploads first, and then withdraws them."""
+
+import pytest
+
+from agent.transport.erasure_request import unconfirmed_erasures
+from aggregator.resources.version import Phase
+from tests.aggregator.registries.backends import KUBERNETES
+from tests.histories.consortium import DAY, HOUR, WEEK, Consortium
+from tests.histories.promises import revealed_groups, served_patients
+
+MONTHLY = {"trigger": {"minIntervalSeconds": 30 * 86400}}
+
+
+def with_model(consortium: Consortium, hospitals: str = "abc", **options) -> Consortium:
+    for number, name in enumerate(hospitals):
+        consortium.start(name, after=number * HOUR, **options)
+    consortium.finish_updates()
+    for agent in consortium.agents.values():
+        agent.work.trainings = 0
+    return consortium
+
+
+def is_served(consortium: Consortium, hospital: str, patient: str) -> bool:
+    return any(patient in patients for patients in served_patients(consortium).get(hospital, ()))
+
+
+def had_a_gap(consortium: Consortium) -> bool:
+    return any(served is None for _, served in consortium.timeline)
+
+
+@pytest.mark.parametrize(("every", "days"), [(None, 1), (DAY, 5), (WEEK, 28)], ids=["always on", "nightly", "weekly"])
+def test_erasure_skips_the_minimum_interval_and_costs_no_day_without_a_model(found, every, days):
+    wait = {"waitSeconds": ((every or DAY) + DAY).total_seconds()}
+    consortium = with_model(found(expectedMembers=[*"abc"], generations=wait, **MONTHLY), every=every)
+    before = consortium.served.name
+    patient = consortium.erase("a", within=60 * DAY)
+    assert is_served(consortium, "a", patient)
+    consortium.finish_updates(within=days * DAY)
+    assert not is_served(consortium, "a", patient)
+    assert consortium.versions[before].status.phase is Phase.REVOKED
+    assert not had_a_gap(consortium)
+    assert max(consortium.trainings.values()) == 2
+
+
+def test_deadline_revokes_the_model_if_no_cohort_replaces_it(found):
+    consortium = with_model(found(expectedMembers=[*"abc"]))
+    consortium.stop("b", "c")
+    consortium.erase("a", within=5 * DAY)
+    consortium.run(5 * DAY - HOUR)
+    assert not had_a_gap(consortium)
+    consortium.run(2 * HOUR)
+    assert consortium.served is None
+    assert not unconfirmed_erasures(consortium.agents["a"].state.ledger)
+
+
+def test_absent_hospital_loses_the_vector_that_it_retrained_from_the_patients_model(found):
+    consortium = with_model(found(expectedMembers=[*"abcd"]), "abcd")
+    consortium.stop("d")
+    patient = consortium.erase("a")
+    consortium.finish_updates(within=10 * DAY)
+    assert not is_served(consortium, "a", patient)
+    assert [
+        bool(training.start) for training in consortium.trainings_in(consortium.served) if training.hospital == "d"
+    ] == [False]
+    assert not had_a_gap(consortium)
+
+
+@pytest.mark.usefixtures("no_refused_writes")
+@pytest.mark.parametrize("backend", ["sqlite", KUBERNETES], indirect=True)
+@pytest.mark.parametrize("loses_resources", [False, True])
+def test_two_erasures_end_through_a_kill_and_a_restore(found, backend, loses_resources):
+    consortium = with_model(found(backend, expectedMembers=[*"abc"], **MONTHLY))
+    patients = {name: consortium.erase(name) for name in "ab"}
+    consortium.aggregator.actions_until_kill = 1
+    consortium.run(0.75 * HOUR)
+    consortium.back_up()
+    consortium.run(HOUR)
+    consortium.restore(loses_resources=loses_resources)
+    consortium.finish_updates(within=10 * DAY)
+    assert served_patients(consortium).keys() == {*"abc"}
+    assert not any(is_served(consortium, name, patient) for name, patient in patients.items())
+    assert not revealed_groups(consortium)

@@ -1,0 +1,34 @@
+"""Random histories keep the promises of `history`. HISTORIES=1000 runs more of them."""
+
+import os
+
+import pytest
+
+from tests.aggregator.registries.backends import KUBERNETES
+from tests.histories.consortium import DAY
+from tests.histories.history import play
+from tests.histories.promises import revealed_groups
+
+
+@pytest.mark.parametrize("seed", range(int(os.environ.get("HISTORIES", "24"))))
+def test_history_keeps_every_promise(seed):
+    history = play(seed)
+    assert history.served[-1]
+
+
+@pytest.mark.usefixtures("no_refused_writes")
+@pytest.mark.parametrize("backend", [KUBERNETES], indirect=True)
+@pytest.mark.parametrize("seed", range(3))
+def test_history_serves_the_same_hospitals_in_kubernetes_as_in_sqlite(backend, seed):
+    assert play(seed, backend).served == play(seed).served
+
+
+@pytest.mark.parametrize(("together", "revealed"), [(1, [("c",)]), (2, [])])
+def test_joiner_is_revealed_only_without_the_cohort_rule(found, together, revealed):
+    """The control of `revealed_groups`."""
+    consortium = found(trigger={"together": together}, generations={"most": 0})
+    for hospitals in ("ab", "c"):
+        consortium.start(*hospitals)
+        consortium.run(DAY)
+    assert consortium.served.hospitals == ("a", "b", "c")
+    assert revealed_groups(consortium) == revealed
