@@ -67,12 +67,12 @@ data:
   # Findings that were assessed on every image, such as [effusion, nodule], if the manifest lists only positive
   # findings. By default all findings that it lists for any image.
   assessedFindings: []
-  # Fraction of the training images held out to select the epoch, unless the data define splits. With full fine-tuning,
-  # only a hospital without a test split holds them out.
+  # Fraction of the training images held out to select the epoch, unless the data define splits. Only a hospital without
+  # a test split holds them out.
   validation: 0.15
   # Fraction of the patients held out from all training to evaluate releases, unless the data define splits. A class
-  # that would have fewer than 5 test patients keeps all for training. With full fine-tuning, a large hospital holds out
-  # only what the report needs.
+  # that would have fewer than 5 test patients keeps all for training. A large hospital holds out only what the report
+  # needs.
   test: 0.2
   # Fraction of unreadable images above which the agent stops.
   maxCorrupt: 0.05
@@ -146,8 +146,8 @@ training:
   # agent's process (TZ), which in containers is UTC. By default always.
   hours: ""
 
-# Evaluation of releases on this hospital's images. A few kilobytes of evaluation results and feature statistics are
-# uploaded; docs/privacy.md describes what they reveal.
+# Evaluation of releases on this hospital's images. A few kilobytes of evaluation results are uploaded;
+# docs/privacy.md describes what they reveal.
 evaluation:
   # Evaluate releases on this hospital's images. Its vector is merged either way.
   enabled: true
@@ -156,20 +156,15 @@ evaluation:
 
 # Limits on what uploads reveal.
 privacy:
-  # Maximum distance of a release from the base model, as a multiple of the norm of this hospital's vector. Benign
-  # releases stay below 3, unless this hospital learnt far less than the others.
+  # Maximum distance of a merged model from the base model, less its noise, as a multiple of that of this hospital's own
+  # model. Benign models stay below 3, unless this hospital learnt far less than the others.
   maxUpdateNormRatio: 10
-  # Training images required per projection dimension of the feature statistics. Whatever the value, d dimensions also
-  # need 4d² patients, or without a reference set 4d² images.
-  minImagesPerDimension: 8
-  # Classes with fewer patients are suppressed in announcements, evaluation results, subgroups and feature statistics,
-  # and are not trained on.
+  # Least noise on a vector, as a share of the weights, such as 0.08. If the base model's recipe has less, the agent
+  # does not train. By default 0.08 for DINOv2-S, and otherwise the level that was measured for the base model.
+  minNoise: ""
+  # Classes with fewer patients are suppressed in announcements, evaluation results and subgroups, and are not trained
+  # on.
   minClassSize: 5
-  # Take part as a guest: do not train, and send only differentially private feature statistics. The value bounds the
-  # AUROC of any membership inference attack, such as 0.7. 1 turns guest mode off.
-  dpMaxAuroc: 1
-  # Number of DP queries, at most one per day, that share a guest's privacy budget.
-  dpMaxQueries: 4
 
 # GPUs of the Pod. training.processes and training.batchSize determine how many of them train.
 gpu:

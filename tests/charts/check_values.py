@@ -99,8 +99,12 @@ def insert_settings(text: str, schema: Json, group: str, kind: type[BaseModel], 
         field_schema = field_schemas[name]
         description = field_schema.pop("description")
         default = json.dumps(field.get_default(call_default_factory=True))
+        (field_schema, *null) = field_schema.get("anyOf", [field_schema])
         constraints = {key: value for key, value in field_schema.items() if key not in ("title", "default")}
         constraints |= FRACTION if field_schema["type"] == "number" else {}
+        if null:  # Helm drops a value of null, so "" stands for it
+            default = '""'
+            constraints["pattern"] = f"^$|{constraints['pattern']}"
         lines += textwrap.fill(description, 120, initial_indent="  # ", subsequent_indent="  # ")
         lines += f"\n  {to_camel(name)}: {default}\n"
         schema["properties"][group]["properties"][to_camel(name)] = constraints

@@ -196,7 +196,7 @@ def test_chart_values_reach_agent_settings(helm: Path):
     values["datasheet"] = "b/about.toml"
     values["data"] |= {"columns": {"label": "dx"}, "labels": {'no "x" & <y>': "naïve", "1": ""}, "root": "images"}
     values["training"] = {"epochs": 1000000, "learningRate": "0.0003", "device": "cuda"}
-    values |= {"evaluation": {"enabled": False, "maxPerDay": 1}, "privacy": {"maxUpdateNormRatio": 2.5}}
+    values |= {"evaluation": {"enabled": False, "maxPerDay": 1}, "privacy": {"maxUpdateNormRatio": 2.5, "minNoise": 0}}
     pod = agent_pod(render(helm, "agent", {**AGENT, **values, "hospital": "north"}))
     settings = load_settings(AgentSettings, None, {}, prefix=PREFIX, environment=environment(pod))
     assert settings.data is not None
@@ -206,7 +206,7 @@ def test_chart_values_reach_agent_settings(helm: Path):
     )
     assert (settings.policy, settings.base, settings.datasheet) == ("p", DIGEST, Path("/data/b/about.toml"))
     assert (settings.training.epochs, settings.training.learning_rate) == (1000000, 0.0003)
-    assert settings.training.device == "cuda"
+    assert (settings.training.device, settings.privacy.min_noise) == ("cuda", 0)
     assert (settings.evaluation.enabled, settings.privacy.max_update_norm_ratio, settings.evaluation.max_per_day) == (
         False,
         2.5,

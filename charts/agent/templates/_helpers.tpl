@@ -97,7 +97,7 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 {{- range $key, $value := omit (get $root.Values $group) "hostPath" "nfs" "existingClaim" "path" "root" }}
 {{- if and (eq $key "device") (eq (toString $value) "auto") (int $root.Values.gpu.count) }}{{ $value = "cuda" }}{{ end }}
 {{- $value = ternary $.device $value (and (eq $key "device") (hasKey $ "device")) }}
-{{- if not (has (toJson $value) (list "{}" "[]")) }}
+{{- if not (has (toJson $value) (list "{}" "[]" `""`)) }}
 - name: DATAVECTOR_AGENT_{{ upper $group }}__{{ $key | snakecase | upper }}
   value: {{ include "agent.setting" $value | quote }}
 {{- end }}
