@@ -17,8 +17,9 @@ import pytest
 from PIL import Image
 from pydicom.pixels import apply_modality_lut
 
+from datavector.apps.simulation.experiment import FED3R
 from datavector.artifacts.base_model import BaseModelFolder
-from datavector.artifacts.training_recipe import full_fine_tuning_recipe
+from datavector.artifacts.training_recipe import Recipe
 from datavector.backbones.factory import DEFAULT
 from datavector.data.io.resize import to_network_input
 from datavector.inference.predict import Model
@@ -56,9 +57,8 @@ def test_demo_produces_verified_release_and_report(finished_demo: tuple[Path, st
     assert {row["model"]: row["kind"] for row in report["models"]} == {
         "Base model": "site",
         **{f"{name} alone": "hospital" for name in ("north", "south-bank", "west")},
-        **dict.fromkeys(("Merged, 3 hospitals", "Merged, after north withdrew"), "merged"),
-        **dict.fromkeys(("Merged, after retraining", "Merged, head refitted"), "merged"),
-        "Control: zero vectors": "control",
+        **dict.fromkeys(("Merged, 3 hospitals", "Merged, after north withdrew", "Merged, after retraining"), "merged"),
+        FED3R: "control",
     }
     assert all(0 <= row[figure] <= 1 for row in report["models"] for figure in ("accuracy", "balanced_accuracy"))
     assert report["test_images"] == len(list((folder / "images" / "test").rglob("*.dcm")))
@@ -67,17 +67,16 @@ def test_demo_produces_verified_release_and_report(finished_demo: tuple[Path, st
     for name in ("north", "south-bank", "west"):
         assert re.search(rf"^ +{name} +24 images", output, re.MULTILINE)
         assert f"{name} fine-tuned the base model, uploaded a " in output
-    assert re.findall(r"^\[(\d+)/10\]", output, re.MULTILINE) == [str(number) for number in range(1, 11)]
+    assert re.findall(r"^\[(\d+)/9\]", output, re.MULTILINE) == [str(number) for number in range(1, 10)]
     assert "synthetic" not in output
     assert (folder / "out" / "release" / "1" / "model.onnx").is_file()
     assert (folder / "out" / "model.onnx").is_file()
     assert re.search(r"ONNX file +\S*out/model.onnx", output)
     assert (folder / "out" / "report.png").stat().st_size > 1000
     assert "verified its signature" in output
-    (newest,) = re.findall(r"Model (\S+) is ready, with a head", output)
+    _, _, last = re.findall(r"Model (\S+) .+ is ready", output)
     release = json.loads((folder / "out" / "release" / "release.json").read_text())
-    assert release["version"] == newest, "the release has the refitted head"
-    assert re.search(r"Model \S+ \(generation 1\) is ready", output)
+    assert (release["version"], release.get("interim", False)) == (last, False)
     assert output.rstrip().endswith("serve out/sites/aggregator/store --ca out/certs/ca.crt --web")
     assert release["about"] == {"purpose": "A demonstration on one machine, not for use with patients."}
     ((label, command),) = re.findall(r"classifies correctly \((\w+)\):\n(.+)", output)
@@ -142,7 +141,7 @@ def test_demo_starts_with_default_recipe_and_ctrl_c_stops_all_processes(tmp_path
     base = BaseModelFolder.load(tmp_path / "out" / "base")
     if base.architecture != DEFAULT:
         pytest.skip("the default network's weights cannot be downloaded")
-    assert base.recipe == full_fine_tuning_recipe(any_orientation=False)
+    assert base.recipe == Recipe(epochs=3, min_steps=0, noise=0.08)
 
 
 def write_images(folder: Path, *, with_reference_set: bool) -> None:

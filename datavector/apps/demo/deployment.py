@@ -8,19 +8,20 @@ from __future__ import annotations
 import json
 import os
 import time
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
-from aggregator.control.planning.input_status import awaits_cohort
-from aggregator.embedded.registry import SqliteRegistry
-from aggregator.resources.policy import PolicyStatus
-from aggregator.resources.version import ModelVersion, Phase, newest_ready
-from aggregator.store.inbox import Inbox
+from agent.identity import Identity
+from agent.state_folder import AGENT, StateFolder
+from aggregator.resources.update import UpdateStatus
+from aggregator.resources.version import Phase
+from aggregator.store.inbox import View
 from datavector.apps.demo.processes import Process, running
 from datavector.errors import DataError, DataVectorError, NotReady
 from datavector.utils.cpu_memory import available_cores
+from datavector.utils.fs import claim_folder
 
 LISTENING = "listening on "  # precedes the address in the aggregator's log
 MAX_START_SECONDS = 120
@@ -28,8 +29,6 @@ MAX_MERGE_SECONDS = 600
 POLL_SECONDS = 0.2
 QUOTED_LOG_LINES = 3
 MAX_CONCURRENT_AGENTS = 4  # each needs about 1 GiB to train
-
-Result = TypeVar("Result")
 
 
 class LocalDeployment:
@@ -88,6 +87,13 @@ class LocalDeployment:
             },
         )
 
+    def fix_noise(self, hospital: str, seed: int) -> None:
+        """Make the noise on a hospital's vectors follow from the seed. It then hides nothing, but runs repeat."""
+        state = StateFolder(self.state_folder(hospital))
+        state.root.mkdir(mode=0o700)
+        claim_folder(state.root, AGENT)
+        Identity().write(state, vector_secret=f"{hospital} {seed}".encode().hex())
+
     def run(self, hospitals: Sequence[str], *command: str) -> None:
         """Run a `datavector` command for each hospital, several at a time, and wait until all have succeeded."""
         for first in range(0, len(hospitals), MAX_CONCURRENT_AGENTS):
@@ -140,83 +146,30 @@ class LocalDeployment:
         }
 
 
-def wait_for_inbox(inbox: Inbox) -> None:
-    """Wait until every upload is in the aggregator's registry."""
-    _poll(lambda: not inbox.names())
-
-
-def wait_for_revocation(registry: SqliteRegistry, hospital: str) -> None:
-    """Wait until no Ready version contains a hospital that has withdrawn."""
-    _poll(lambda: not newest_ready(version for version in registry.versions() if hospital in version.hospitals))
-
-
-def wait_for_model(registry: SqliteRegistry, is_wanted: Callable[[ModelVersion], bool]) -> ModelVersion:
-    """Wait until the aggregator has a Ready version for which `is_wanted` is true."""
-
-    def find_ready_version() -> ModelVersion | None:
-        versions = [version for version in registry.versions() if is_wanted(version)]
-        _require_no_failure(versions)
-        return next((version for version in versions if version.status.phase is Phase.READY), None)
-
-    return _poll(find_ready_version)
-
-
-def wait_for_cohorts(registry: SqliteRegistry, hospitals: Collection[str]) -> tuple[ModelVersion | None, PolicyStatus]:
-    """Wait until the last upload of each of these hospitals is in the newest model, or is held for lack of a cohort.
-
-    Returns:
-        The newest model, if there is one, and the policy's status, which lists the held vectors.
+def wait_for_update(store: Path, has_advanced: Callable[[UpdateStatus], bool]) -> UpdateStatus:
+    """Wait until `has_advanced` is true of the policy's update, and return its status.
 
     Raises:
-        NotReady: A vector is quarantined, or the merge has failed.
+        NotReady: A vector is quarantined, a merge has failed, or MAX_MERGE_SECONDS have passed.
     """
-
-    def find_outcome() -> tuple[ModelVersion | None, PolicyStatus] | None:
-        (policy,) = registry.policies()
-        vectors = sorted(registry.vectors(), key=lambda vector: vector.spec.sequence)
-        for vector in vectors:
-            if vector.quarantine_reason and vector.spec.hospital in hospitals:
+    deadline = time.monotonic() + MAX_MERGE_SECONDS
+    while True:
+        view = View.read(store)  # from which the receiver answers
+        (policy,) = view.policies
+        for vector in view.vectors:
+            if vector.quarantine_reason:
                 raise NotReady(
                     f"the data vector of {vector.spec.hospital} is quarantined: {vector.quarantine_reason}",
                     remedy="check that hospital's images and labels with `datavector check`",
                 )
-        versions = registry.versions()
-        _require_no_failure(version for version in versions if set(hospitals) <= set(version.hospitals))
-        if any(version.status.phase is Phase.PENDING for version in versions):
-            return None
-        newest = newest_ready(versions)
-        merged = newest.vector_names if newest else frozenset()
-        released = {name for version in versions if version.status.ready_at for name in version.vector_names}
-        last_uploads = {vector.spec.hospital: vector for vector in vectors if vector.is_usable}
-        # The policy's status is saved last, so it may still describe a hospital's previous vector.
-        settled = {
-            hospital
-            for hospital, vector in last_uploads.items()
-            if vector.name in merged
-            or (hospital in policy.status.alone and awaits_cohort(vector))
-            or (hospital in policy.status.parted and vector.name in released)
-        }
-        is_current = policy.status.latest_version == (newest.name if newest else None)
-        return (newest, policy.status) if is_current and settled >= set(hospitals) else None
-
-    return _poll(find_outcome)
-
-
-def _require_no_failure(versions: Iterable[ModelVersion]) -> None:
-    for version in versions:
-        if version.status.phase is Phase.FAILED:
-            raise NotReady(version.status.message, remedy="see the aggregator's log")
-
-
-def _poll(find: Callable[[], Result | None]) -> Result:
-    """Call `find` until it returns a true value, for at most MAX_MERGE_SECONDS."""
-    deadline = time.monotonic() + MAX_MERGE_SECONDS
-    while time.monotonic() < deadline:
-        result = find()
-        if result:
-            return result
+        for version in view.versions:
+            if version.status.phase is Phase.FAILED:
+                raise NotReady(version.status.message, remedy="see the aggregator's log")
+        if policy.status.update and has_advanced(policy.status.update):
+            return policy.status.update
+        if time.monotonic() > deadline:
+            raise NotReady(f"the update is stuck: {policy.status.waiting_for}", remedy="see the aggregator's log")
         time.sleep(POLL_SECONDS)
-    raise NotReady(f"the expected model was not ready after {MAX_MERGE_SECONDS} s", remedy="see the aggregator's log")
 
 
 def write_toml(path: Path, content: Mapping[str, Any]) -> None:

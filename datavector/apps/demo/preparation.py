@@ -21,7 +21,6 @@ from datavector.errors import BaseModelError
 from datavector.pki.authority import init_authority, issue_aggregator, issue_hospital, issue_releases
 
 SYNTHETIC_INPUT_PIXELS = 56  # DINOv2 then sees 16 patches instead of 256
-QUIET_SECONDS = 2
 PURPOSE = "A demonstration on one machine, not for use with patients."
 
 
@@ -45,13 +44,14 @@ def create_base_model(options: DemoOptions, images: DemoImages) -> BaseModelFold
             size=dinov2_size if architecture in DINOV2_CONFIGS else None,
             classes=folder / "classes.txt",
             images=manifest,
+            epochs=options.epochs,
             seed=options.seed,
             device=options.device,
             values=options.values,
             percentiles=(1, 99) if options.values == "measured" else None,
             mirror="both" if is_synthetic else "none",  # a flipped lesion keeps its class; the user's images may not
         )
-    head = "with a head from the aggregator's images" if images.reference else "with an untrained head"
+    head = "with a head from the aggregator's images" if images.reference else "with a random head"
     print_detail(f"Base model: pretrained {architecture} at {base.input.size} pixels, {head}")
     return base
 
@@ -95,6 +95,5 @@ def merge_policy(options: DemoOptions, base: BaseModelFolder, hospitals: Sequenc
             "expectedMembers": hospitals,
             "about": about,
             "method": {"name": options.method},
-            "trigger": {"quietPeriodSeconds": QUIET_SECONDS},
         },
     }

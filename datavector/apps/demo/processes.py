@@ -1,6 +1,6 @@
 """Start `datavector` commands as processes of their own.
 
-The demo starts an agent sixteen times, and each would spend seconds on importing torch. On Linux, the processes are
+The demo starts an agent twelve times, and each would spend seconds on importing torch. On Linux, the processes are
 therefore forked from a server that has imported it once. On macOS, a forked process cannot use the GPU.
 """
 

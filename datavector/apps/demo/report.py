@@ -6,7 +6,6 @@ import json
 import tempfile
 from collections import Counter
 from collections.abc import Iterable, Mapping
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import redirect_stdout
 from pathlib import Path
 
@@ -23,24 +22,24 @@ from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModelFolder
 from datavector.utils.fs import write_json
 
 # `kind` in report.json
-JSON_KINDS = {RowKind.BASE: "site", RowKind.ALONE: "hospital", RowKind.MERGED: "merged", RowKind.ZERO: "control"}
+JSON_KINDS = {RowKind.BASE: "site", RowKind.ALONE: "hospital", RowKind.MERGED: "merged", RowKind.FED3R: "control"}
 
 
 def compare_models(
     options: DemoOptions,
     base: BaseModelFolder,
     images: DemoImages,
-    vectors: Mapping[str, Path],
+    own_models: Mapping[str, Path],
     merged_models: Mapping[str, Path],
 ) -> SimulationResult:
-    """Evaluate the base model, each hospital's own model, the merged models and zero vectors on the test set.
+    """Evaluate the base model, each hospital's own model, the merged models and a control on the test set.
 
     Args:
-        images: the zero vectors are those of its hospitals.
-        vectors: each hospital's vector file.
+        images: the control is a linear probe on the images of its hospitals.
+        own_models: each hospital's weights file.
         merged_models: weights files by their name in the table. The last one is the released model.
     """
-    models = [(RowKind.ALONE, alone_name(hospital), vector) for hospital, vector in vectors.items()]
+    models = [(RowKind.ALONE, alone_name(hospital), weights) for hospital, weights in own_models.items()]
     models += [(RowKind.MERGED, name, weights) for name, weights in merged_models.items()]
     if images.reference:  # without them, the base model's head is random
         models.insert(0, (RowKind.BASE, BASE, base.path / BASE_WEIGHTS_FILE))
@@ -53,31 +52,19 @@ def compare_models(
     ):
         federation = load_federation(Path(temporary), partition, base, settings, PolicyOptions(method=options.method))
         evaluator = federation.evaluator
-
-        def evaluate(model: tuple[RowKind, str, Path]) -> Row:
-            kind, name, file = model
-            weights = federation.local_model(file) if kind is RowKind.ALONE else file
-            return evaluator.row(kind, name, evaluator.test_logits(weights))
-
-        # Much of the control's merge uses one core, so a CPU evaluates the other models meanwhile.
-        pool = ThreadPoolExecutor(1)
-        try:
-            evaluations = pool.map(evaluate, models) if evaluator.device.type == "cpu" else map(evaluate, models)
-            control = Experiment(federation).run([RowKind.ZERO])
-            rows = [*evaluations]
-        finally:
-            pool.shutdown(cancel_futures=True)  # or Ctrl-C would wait for every model
+        rows = [evaluator.row(kind, name, evaluator.test_logits(weights)) for kind, name, weights in models]
+        control = Experiment(federation).run([RowKind.FED3R])
     return evaluator.result([*rows, *control.rows], control.notes)
 
 
 def verdict(result: SimulationResult) -> str:
-    """Compare the released model with the best single hospital, and with zero vectors."""
+    """Compare the released model with the best single hospital, and with the control."""
     released = result.merged
     best = result.best_hospital("balanced_accuracy")
     assert released is not None and best is not None  # noqa: S101, PT018  `compare_models` evaluates both
     comparisons = [_compare(released, best, f"the best hospital's own model ({best.model})")]
-    controls = (row for row in result.rows if row.kind is RowKind.ZERO)
-    comparisons += [_compare(released, row, "zero vectors, with which only the head is refitted") for row in controls]
+    controls = (row for row in result.rows if row.kind is RowKind.FED3R)
+    comparisons += [_compare(released, row, "a linear probe on all hospitals' images") for row in controls]
     return "\n  ".join(["In points of balanced accuracy, the released model", *comparisons])
 
 

@@ -24,7 +24,6 @@ class Step(StrEnum):
     WITHDRAWAL = "withdrawal"
     RETRAINING = "retraining"
     EVALUATION = "visits"
-    HEAD_REFIT = "better model"
     RELEASE = "release"
     COMPARISON = "test"
 

@@ -12,26 +12,19 @@ import shlex
 import shutil
 import sysconfig
 from collections.abc import Sequence
-from contextlib import closing
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 
 import torch
 
-from aggregator.embedded.registry import REGISTRY_FILE, SqliteRegistry
-from aggregator.resources.version import ModelVersion
+from agent.state_folder import StateFolder
+from aggregator.resources.update import Outcome, StepName
 from aggregator.store.files import Store
-from aggregator.store.inbox import Inbox
+from aggregator.store.inbox import View
 from datavector.api.release import Release
 from datavector.apps.demo import preparation, report
-from datavector.apps.demo.deployment import (
-    LocalDeployment,
-    wait_for_cohorts,
-    wait_for_inbox,
-    wait_for_model,
-    wait_for_revocation,
-)
+from datavector.apps.demo.deployment import LocalDeployment, wait_for_update
 from datavector.apps.demo.options import DemoOptions
 from datavector.apps.demo.sources import DemoImages, generate_images
 from datavector.apps.demo.steps import Step, Steps, print_detail, print_text, spinner
@@ -76,29 +69,23 @@ def run_demo(options: DemoOptions, user_images: DemoImages | None) -> None:
         preparation.issue_certificates(output / "certs", hospitals)
 
     deployment = LocalDeployment(output / "sites", output / "certs")
-    with (
-        deployment.aggregator(base.path, preparation.merge_policy(options, base, hospitals)) as store_folder,
-        closing(SqliteRegistry(store_folder / REGISTRY_FILE)) as registry,
-    ):
-        consortium = Consortium(options, deployment, registry, Store(store_folder, read_only=True))
+    with deployment.aggregator(base.path, preparation.merge_policy(options, base, hospitals)) as store_folder:
+        consortium = Consortium(options, deployment, Store(store_folder, read_only=True))
         with steps.run(Step.TRAINING, f"Local training, {format_count(options.epochs, 'epoch')}"):
             consortium.train(images)
         with steps.run(Step.MERGE, "Merging"):
-            model = consortium.merge(hospitals, f"Merged, {len(hospitals)} hospitals")
+            consortium.wait_for_merge(StepName.COLLECTING, f"Merged, {len(hospitals)} hospitals")
         if options.withdrawal:
             leaving, *hospitals = hospitals
             with steps.run(Step.WITHDRAWAL, f"Withdrawal: {leaving} takes its data vector back"):
                 consortium.withdraw(leaving, hospitals)
-                model = consortium.merge(hospitals, f"Merged, after {leaving} withdrew")
+                consortium.wait_for_merge(StepName.COLLECTING, f"Merged, after {leaving} withdrew")
         with steps.run(Step.RETRAINING, "Retraining from the merged model"):
-            model = consortium.retrain(model, hospitals)
+            consortium.retrain(hospitals)
         with steps.run(Step.EVALUATION, "Federated evaluation"):
-            consortium.evaluate(hospitals)
-            print_detail("The hospitals evaluated the merged model on their own images")
-        with steps.run(Step.HEAD_REFIT, "Refitting the classification head"):
-            model = consortium.refit_head(model, hospitals)
+            version = consortium.evaluate(hospitals)
         with steps.run(Step.RELEASE, "Release"):
-            consortium.fetch(model, hospitals[-1])
+            consortium.fetch(version, hospitals[-1])
             export_trusted(output / "release", output / EXPORT_FILE, output / "certs" / "ca.crt")
             released = Model.open(output / "release", output / "certs" / "ca.crt", use_gpu=options.device != "cpu")
             release = Release(released, prevalence=None)
@@ -106,14 +93,13 @@ def run_demo(options: DemoOptions, user_images: DemoImages | None) -> None:
             example = _find_correctly_classified(release, images.test)
 
     with steps.run(Step.COMPARISON, "Comparing all models on the test set"):
-        vectors = {hospital: deployment.vector(hospital) for hospital in images.hospitals}
         with spinner(lambda: "evaluating"):
             remaining = replace(images, hospitals={hospital: images.hospitals[hospital] for hospital in hospitals})
-            result = report.compare_models(options, base, remaining, vectors, consortium.merged_models)
+            result = report.compare_models(options, base, remaining, consortium.own_models, consortium.merged_models)
         print_detail(result.summary())
     report.write_report(result, steps.seconds, output)
     print_text(f"\n{report.verdict(result)}")
-    if at_home := report.describe_errors_at_home(map(deployment.state_folder, hospitals), model.name):
+    if at_home := report.describe_errors_at_home(map(deployment.state_folder, hospitals), version):
         print_text(at_home)
     _print_outputs(output, deployment.state_folder(hospitals[-1]), sum(steps.seconds.values()))
     if example is not None:
@@ -126,126 +112,88 @@ class Consortium:
     """The running aggregator and its hospitals. Each method performs one part of the demo, and prints the outcome.
 
     Attributes:
-        merged_models: a copy of each merged model's weights, by its name in the final table.
+        own_models: a copy of each hospital's own model, for the final table.
+        merged_models: the same for each merged model, by its name in that table.
     """
 
     options: DemoOptions
     deployment: LocalDeployment
-    registry: SqliteRegistry
     store: Store
+    own_models: dict[str, Path] = field(default_factory=dict)
     merged_models: dict[str, Path] = field(default_factory=dict)
 
     def train(self, images: DemoImages) -> None:
         """Configure the hospitals' agents, and run each once: it fine-tunes the base model and uploads its vector."""
         options = self.options
         hospitals = [*images.hospitals]
-        # Without `again`, an agent retrains only when the demo asks it to.
-        training = {"epochs": options.epochs, "seed": options.seed, "retrain": False, "device": options.device}
+        training = {"seed": options.seed, "device": options.device}
         about = ABOUT_SYNTHETIC_IMAGES if options.data is None else {}
         for hospital in hospitals:
             manifest = self.deployment.folder / hospital / "manifest.csv"
             write_manifest(manifest, images.hospitals[hospital], folder=options.output)
             self.deployment.write_agent(hospital, manifest, training, about)
-        # Before a withdrawal they take turns, because the order of uploads decides who shares a cohort.
-        for group in [[hospital] for hospital in hospitals] if options.withdrawal else [hospitals]:
-            with spinner(partial(self.deployment.last_log_line, group)):
-                self.deployment.run(group, "agent", "--once", "--set", "evaluation.enabled=false")
-            for hospital in group:
-                megabytes = self.deployment.vector(hospital).stat().st_size / 1e6
-                print_detail(
-                    f"{hospital} fine-tuned the base model, uploaded a {megabytes:.1f} MB data vector and disconnected"
-                )
+            if options.data is None:
+                self.deployment.fix_noise(hospital, options.seed)
+        self._connect(hospitals)
+        for hospital in hospitals:
+            megabytes = self.deployment.vector(hospital).stat().st_size / 1e6
+            state = StateFolder(self.deployment.state_folder(hospital))
+            self.own_models[hospital] = self._keep(state.own_model(state.read_announcement().sha256), hospital)
+            print_detail(
+                f"{hospital} fine-tuned the base model, uploaded a {megabytes:.1f} MB data vector and disconnected"
+            )
 
-    def merge(self, hospitals: Sequence[str], row_name: str) -> ModelVersion:
-        """Wait for the model of all these hospitals. If a vector is held for lack of a cohort, let others retrain."""
-        while True:
-            with spinner(lambda: "the aggregator is merging"):
-                model, status = wait_for_cohorts(self.registry, hospitals)
-            if model and set(model.hospitals) >= set(hospitals):
-                break
-            # `alone` hospitals wait for a cohort partner. `parted` ones have lost theirs, and must retrain.
-            merged = [name for name in hospitals if name not in (*status.parted, *status.alone)]
-            retrained = self._ask_to_retrain(status.parted[:2] or merged[:1])
-            if not retrained:
-                raise NotReady("no hospital completes a cohort", remedy=f"see the logs in {self.deployment.folder}")
-            print_detail(f"{' and '.join(retrained)} retrained, because vectors enter a model only in cohorts of two")
+    def wait_for_merge(self, step: StepName, row_name: str) -> None:
+        """Wait for the merge that ends a step, and keep its weights for the final table."""
+        with spinner(lambda: "the aggregator is merging"):
+            update = wait_for_update(self.store.root, lambda update: update.step is not step)
+        (model,) = (version for version in View.read(self.store.root).versions if version.name == update.version)
+        if step is StepName.RETRAINING and not model.spec.generation:
+            print_detail("Skipped: too few hospitals have retrained. Their logs say why")
+            return
+        self.merged_models[row_name] = self._keep(self.store.weights(model.name), model.name)
         print_detail(f"Model {model.name} ({', '.join(model.hospitals)}) is ready")
-        self._keep_weights(model, row_name)
-        return model
 
     def withdraw(self, leaving: str, remaining: Sequence[str]) -> None:
-        """Withdraw a hospital's vector. The aggregator then merges the remaining vectors that do not reveal it."""
+        """Withdraw a hospital's vector, and let the others connect for the update that this begins."""
         with spinner(lambda: "withdrawing"):
             self.deployment.run([leaving], "withdraw", "--yes")
-            wait_for_revocation(self.registry, leaving)
-            _, status = wait_for_cohorts(self.registry, remaining)
+            wait_for_update(self.store.root, lambda update: update.step is StepName.COLLECTING)
         print_detail(f"Revoked every model that contains {leaving}'s vector")
-        if status.parted:
-            print_detail(f"Removed {', '.join(status.parted)} too: dropping only {leaving}'s vector would reveal it")
+        self._connect(remaining)
+        print_detail(f"Two hospitals trained again, because dropping only {leaving}'s vector would reveal it")
 
-    def retrain(self, model: ModelVersion, hospitals: Sequence[str]) -> ModelVersion:
+    def retrain(self, hospitals: Sequence[str]) -> None:
         """Let the hospitals fine-tune the merged model, and wait for the merge of their new vectors."""
-        retrained = self._ask_to_retrain(hospitals)
-        if not retrained:
-            print_detail("Skipped: no hospital has retrained. With DINOv2 or timm, the hospitals' logs say why")
-            return model
-        print_detail(f"{format_list(retrained)} fine-tuned the merged model, and uploaded new data vectors")
-        with spinner(lambda: "the aggregator is merging"):
-            newest, status = wait_for_cohorts(self.registry, hospitals)
-        if status.alone:
-            print_detail(f"Not merged, for lack of a cohort: the new vectors of {format_list(status.alone)}")
-        if newest is None or newest.spec.backbone_id == model.spec.backbone_id:
-            return model
-        print_detail(f"Model {newest.name} (generation {newest.spec.generation}) is ready")
-        self._keep_weights(newest, "Merged, after retraining")
-        return newest
+        self._connect(hospitals)
+        print_detail("The hospitals connected again, to fine-tune the merged model")
+        self.wait_for_merge(StepName.RETRAINING, "Merged, after retraining")
 
-    def evaluate(self, hospitals: Sequence[str]) -> None:
-        """Run the agents again: each evaluates the newest model, and uploads results and feature statistics."""
-        with spinner(lambda: "the hospitals are evaluating"):
-            self.deployment.run(hospitals, "agent", "--once", "--set", "training.enabled=false")
+    def evaluate(self, hospitals: Sequence[str]) -> str:
+        """Let the hospitals evaluate the update's last model. Return its name, once it is served."""
+        self._connect(hospitals)
+        update = wait_for_update(self.store.root, lambda update: not update.is_running)
+        if update.outcome is not Outcome.SERVED or update.version is None:
+            raise NotReady(update.message, remedy="see the aggregator's log")
+        print_detail("The hospitals connected a last time, and evaluated that model on their own images")
+        return update.version
 
-    def refit_head(self, model: ModelVersion, hospitals: Sequence[str]) -> ModelVersion:
-        """Wait for the model whose head is refitted from feature statistics, and let the hospitals evaluate it."""
-        contributors = set(self.store.feature_statistics(model.spec.backbone_id))
-        if len(contributors) < 2:
-            print_detail("Skipped: fewer than two hospitals have enough images to upload feature statistics")
-            return model
-
-        def has_all_statistics(version: ModelVersion) -> bool:
-            evaluators = {upload.hospital for upload in version.spec.feature_statistics}
-            return version.spec.backbone_id == model.spec.backbone_id and evaluators == contributors
-
-        with spinner(lambda: "the aggregator is refitting"):
-            refitted = wait_for_model(self.registry, has_all_statistics)
-        print_detail(
-            f"Model {refitted.name} is ready, with a head fitted to {len(contributors)} hospitals' feature statistics"
-        )
-        self._keep_weights(refitted, "Merged, head refitted")
-        self.evaluate(hospitals)  # the new model needs decision thresholds before it replaces one that has them
-        print_detail("The hospitals evaluated this model too; the results are in its report")
-        return refitted
-
-    def fetch(self, model: ModelVersion, hospital: str) -> None:
-        """Wait until the aggregator serves a model, and download its release with a hospital's certificate."""
+    def fetch(self, version: str, hospital: str) -> None:
+        """Download the served release with a hospital's certificate."""
         with spinner(lambda: "downloading"):
-            wait_for_model(self.registry, lambda version: version.name == model.name and version.is_served)
             self.deployment.run([hospital], "release", "fetch", "--output", str(self.options.output / "release"))
-        print_detail(f"{hospital} downloaded {model.name} and verified its signature")
+        print_detail(f"{hospital} downloaded {version} and verified its signature")
 
-    def _ask_to_retrain(self, hospitals: Sequence[str]) -> list[str]:
-        """Run these hospitals' agents with retraining enabled, and return those that have uploaded a vector."""
-        earlier = {vector.name for vector in self.registry.vectors()}
+    def _connect(self, hospitals: Sequence[str]) -> None:
+        """Run each agent once: it does the work of the update's current step."""
         with spinner(partial(self.deployment.last_log_line, hospitals)):
-            self.deployment.run(hospitals, "agent", "--once", "--set", "training.retrain=true")
-            wait_for_inbox(Inbox(self.store.root))
-        uploaders = {vector.spec.hospital for vector in self.registry.vectors() if vector.name not in earlier}
-        return [hospital for hospital in hospitals if hospital in uploaders]
+            self.deployment.run(hospitals, "agent", "--once")
 
-    def _keep_weights(self, model: ModelVersion, row_name: str) -> None:
-        """Keep a model's weights for the final table, because the aggregator may delete them before that."""
-        self.merged_models[row_name] = self.options.output / "models" / f"{model.name}.safetensors"
-        link_or_copy(self.store.weights(model.name), self.merged_models[row_name])
+    def _keep(self, weights: Path, name: str) -> Path:
+        """Keep a model's weights for the final table, because a withdrawal deletes the original."""
+        copy = self.options.output / "models" / f"{name}.safetensors"
+        link_or_copy(weights, copy)
+        return copy
 
 
 def _generate_images(options: DemoOptions) -> DemoImages:

@@ -35,9 +35,9 @@ def test_verdict_compares_last_merged_model_with_best_hospital(num_errors: int, 
     assert points in text
 
 
-def test_verdict_reports_tie_with_zero_vectors_beside_win_over_best_hospital():
-    rows = [row(RowKind.ALONE, "north alone", 40), row(RowKind.MERGED, "released", 10), row(RowKind.ZERO, "zero", 11)]
+def test_verdict_reports_tie_with_control_beside_win_over_best_hospital():
+    rows = [row(RowKind.ALONE, "north alone", 40), row(RowKind.MERGED, "released", 10), row(RowKind.FED3R, "probe", 11)]
     _, hospital, control = verdict(SimulationResult(rows, 100, 100)).splitlines()
     assert "is better than the best hospital" in hospital
-    assert "ties with zero vectors" in control
+    assert "ties with a linear probe" in control
     assert "+1.0" in control

@@ -9,7 +9,7 @@ import pytest
 from datavector.apps.demo.steps import Step, Steps, print_detail
 
 
-@pytest.mark.parametrize(("skipped", "number"), [([], "[7/10]"), ([Step.WITHDRAWAL], "[6/9]")])
+@pytest.mark.parametrize(("skipped", "number"), [([], "[7/9]"), ([Step.WITHDRAWAL], "[6/8]")])
 def test_step_numbering_excludes_skipped_steps(skipped: list[Step], number: str, capsys: pytest.CaptureFixture[str]):
     with Steps(skipped=skipped).run(Step.EVALUATION, "Evaluation"):
         print_detail("first\n\nsecond")
@@ -24,5 +24,5 @@ def test_step_durations_are_recorded_under_report_keys(monkeypatch: pytest.Monke
             pass
     assert steps.seconds == {
         "images": 0, "base model": 0, "training and upload": 40, "first model": 0, "withdrawal": 0, "retraining": 0,
-        "visits": 0, "better model": 0, "release": 0, "test": 0,
+        "visits": 0, "release": 0, "test": 0,
     }  # fmt: skip
