@@ -1,11 +1,8 @@
-"""A small, outdated or dishonest hospital gets a clear message, and does not block the model of the others."""
+"""A small, outdated or mistaken hospital gets a clear message, and does not block the model of the others."""
 
 from __future__ import annotations
 
-import math
 import shutil
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 
@@ -15,18 +12,12 @@ from google.protobuf.json_format import Parse
 from agent.transport.client import Client
 from agent.transport.connection import CertificateFiles
 from agent.transport.disclosure_ledger import Ledger
+from aggregator.resources.update import Outcome, StepName
 from datavector.artifacts.base_model import BASE_GRAPH_FILE, BaseModelFolder, save_base
-from datavector.artifacts.training_recipe import CNN_RECIPE
-from datavector.errors import BaseModelError, ProtocolError
-from datavector.wire.names import EvaluationReport
+from datavector.errors import BaseModelError
 from datavector.wire.v1.exchange_pb2 import VectorInfo
-from tests.aggregator.images import reference
-from tests.aggregator.receiver.evaluating_hospital import Hospital
-from tests.integration.conftest import CLASSES, HOSPITALS, POLICY
+from tests.integration.conftest import CLASSES, HOSPITALS, POLICY, POLICY_OF_THREE
 from tests.integration.processes import Consortium
-from tests.peers.serving import make_base
-
-POLICY_OF_THREE = POLICY | {"trigger": {"minHospitals": 3, "quietPeriodSeconds": 0}}
 
 
 def test_merge_accepts_class_unique_to_one_hospital_and_hospital_with_12_images(
@@ -43,15 +34,11 @@ def test_merge_accepts_class_unique_to_one_hospital_and_hospital_with_12_images(
     aggregator = consortium.aggregator(POLICY_OF_THREE)
     for hospital in HOSPITALS:
         assert "delivered: " in consortium.agent(hospital, aggregator.address, "--once").succeed()
-    aggregator.wait_for("Ready", *HOSPITALS)
+    model = aggregator.wait_for_step(StepName.EVALUATING).version
     outputs = {name: consortium.agent(name, aggregator.address, "--once").succeed() for name in HOSPITALS}
-    assert all("its sums make the next version's head" in output for output in outputs.values())
     assert "results for 2 images accepted" in outputs["west"]
-    refitted = aggregator.wait_for("Ready", *HOSPITALS, statistics=HOSPITALS)
-    assert refitted.status.head
-    head = refitted.status.head
-    assert head.hospitals.keys() >= {"north", "south"}
-    assert "west" in head.hospitals or "too small to send enough dimensions" in head.note
+    assert aggregator.wait_for_step(StepName.ENDED).outcome is Outcome.SERVED
+    assert aggregator.versions()[model].hospitals == HOSPITALS
 
 
 def test_evaluation_only_hospital_does_not_train_and_counts_as_external(new_consortium: Consortium):
@@ -61,6 +48,7 @@ def test_evaluation_only_hospital_does_not_train_and_counts_as_external(new_cons
     for hospital in HOSPITALS[:2]:
         consortium.agent(hospital, aggregator.address, "--once").succeed()
     model = aggregator.wait_for("Ready", *HOSPITALS[:2])
+    aggregator.wait_for_step(StepName.EVALUATING)
     output = consortium.agent(HOSPITALS[2], aggregator.address, *evaluate_only).succeed()
     assert "results for " in output
     assert "epoch" not in output
@@ -88,40 +76,19 @@ def test_hospital_that_cannot_train_uploads_no_vector_but_evaluates_and_fetches(
     assert model.name in consortium.run("clinic", "release", "fetch", "--output", tmp_path / "release").succeed()
 
 
-def test_invalid_feature_statistics_are_rejected_and_mislabelled_ones_excluded(
-    consortium_with_reference_set: Consortium, connect: Callable[..., Client], tmp_path: Path
-):
-    aggregator = consortium_with_reference_set.aggregator(POLICY_OF_THREE)
-    base = BaseModelFolder.load(consortium_with_reference_set.base)
-    hospitals = {
-        name: Hospital(connect(aggregator.address, name), base, tmp_path, seed)
-        for seed, name in enumerate(HOSPITALS, start=1)
-    }
-    for hospital in hospitals.values():
-        hospital.send()
-    first = aggregator.wait_for("Ready", *HOSPITALS)
-    north = hospitals["north"]
-    honest = north.report(north.client.poll())
-    for message, change in INVALID_STATISTICS.items():
-        report = EvaluationReport()
-        report.CopyFrom(honest)
-        change(report)
-        with pytest.raises(ProtocolError, match=message):
-            north.tell(report)
-    assert aggregator.store.feature_statistics(first.spec.backbone_id) == {}
-
-    swap_labels(honest)
-    north.tell(honest)
-    hospitals["south"].evaluate_release()
-    without_west = aggregator.wait_for("Ready", *HOSPITALS, statistics=("north", "south"))
-    assert without_west.status.head
-    assert without_west.status.head.kind == "site", "the head is not fitted on a single honest hospital"
-    hospitals["west"].evaluate_release()
-    refitted = aggregator.wait_for("Ready", *HOSPITALS, statistics=HOSPITALS)
-    assert refitted.status.head
-    assert tuple(refitted.status.head.hospitals) == ("south", "west"), refitted.status.head
-    assert refitted.status.head.note.startswith("the feature statistics of north are excluded: its images of ")
-    assert "Traceback" not in aggregator.process.output
+def test_hospital_with_swapped_labels_is_quarantined_and_the_others_get_a_model(new_consortium: Consortium):
+    swapped = shutil.copytree(new_consortium.data / "north", new_consortium.folder / "swapped")
+    for old, new in (("nevus", "other"), ("melanoma", "nevus"), ("other", "melanoma")):
+        (swapped / old).rename(swapped / new)
+    aggregator = new_consortium.aggregator(POLICY_OF_THREE)
+    training = {"epochs": 8, "batch_size": 4}  # enough to overcome the shared head
+    new_consortium.agent("north", aggregator.address, "--once", data={"path": swapped}, training=training).succeed()
+    for hospital in ("south", "west"):
+        new_consortium.agent(hospital, aggregator.address, "--once").succeed()
+    aggregator.wait_for("Ready", "south", "west")
+    (reason,) = filter(None, (vector.quarantine_reason for vector in aggregator.vectors()))
+    assert "melanoma" in reason
+    assert "nevus" in reason
 
 
 def test_existing_release_stays_fetchable_after_switch_to_base_model_with_other_classes(
@@ -152,45 +119,6 @@ def test_existing_release_stays_fetchable_after_switch_to_base_model_with_other_
 # --- Helpers
 
 
-@pytest.fixture
-def consortium_with_reference_set(authority: Path, tmp_path: Path) -> Iterator[Consortium]:
-    """A consortium whose small base model has a reference set. Its hospitals do not need torch."""
-    base = make_base(tmp_path / "base", name="tiny", reference=reference())
-    with ExitStack() as running:
-        yield Consortium(tmp_path, authority, base.path, tmp_path, {}, running)
-
-
-def inflate_count(report: EvaluationReport) -> None:
-    report.sums.counts[0] += 1
-
-
-def insert_nan(report: EvaluationReport) -> None:
-    report.sums.sums[0] = math.nan
-
-
-def zero_second_moment(report: EvaluationReport) -> None:
-    report.sums.second[:] = [0.0] * len(report.sums.second)
-
-
-def add_dimension(report: EvaluationReport) -> None:
-    report.sums.sums.append(0)
-
-
-INVALID_STATISTICS = {
-    "cover more images than were announced with its vector": inflate_count,
-    "are not finite": insert_nan,
-    "cannot come from any images": zero_second_moment,
-    "have other classes or projection dimensions": add_dimension,
-}
-
-
-def swap_labels(report: EvaluationReport) -> None:
-    """Swap the feature sums of the two classes."""
-    sums = report.sums.sums
-    half = len(sums) // 2
-    sums[:] = [*sums[half:], *sums[:half]]
-
-
 def with_renamed_class(source: Path, target: Path) -> BaseModelFolder:
     """Copy a base model, and rename its last class."""
     base = BaseModelFolder.load(source)
@@ -198,7 +126,7 @@ def with_renamed_class(source: Path, target: Path) -> BaseModelFolder:
         tensors = {spec.name: file.read(spec.name) for spec in base.layout.tensors}
     newer = save_base(
         target, name="newer", architecture=base.architecture, classes=(*base.classes[:-1], "wart"), input=base.input,
-        head_seed=base.head_seed, pretrained=base.pretrained, tensors=tensors, recipe=CNN_RECIPE,
+        head_seed=base.head_seed, pretrained=base.pretrained, tensors=tensors, recipe=base.recipe,
     )  # fmt: skip
     shutil.copy(source / BASE_GRAPH_FILE, target)
     return newer

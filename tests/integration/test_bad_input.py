@@ -81,7 +81,7 @@ class Workspace:
     def base(self, architecture: str, *options: str | Path) -> list[str | Path]:
         """Return a `base create` command line."""
         command = ["base", "create", "--architecture", architecture, "--size", "32", "--output", self.folder / "base"]
-        return [*command, *options]
+        return [*command, "--weights", "random", *options]
 
     def with_manifest(self, text: str) -> list[str | Path]:
         (self.folder / "manifest.csv").write_text(text)

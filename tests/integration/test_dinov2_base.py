@@ -29,8 +29,9 @@ def test_two_hospitals_train_a_model_whose_export_predicts_as_its_release(tmp_pa
         draw_images(folder, seed=seed)
     *hospitals, reference, test = folders
     base = tmp_path / "base"
-    run("base", "create", "--architecture", "dinov2_base", "--size", 56, "--images", reference, "--output", base)
-    result = simulate(hospitals, test=test, base=base, output=tmp_path / "out", rows="merged", generations=0, epochs=2)
+    run("base", "create", "--architecture", "dinov2_base", "--size", 56, "--images", reference, "--output", base,
+        "--epochs", 2)  # fmt: skip
+    result = simulate(hospitals, test=test, base=base, output=tmp_path / "out", rows="merged", generations=0)
     assert result.merged.auroc.value > 0.9
 
     run("release", "export", "--unsigned", result.release, tmp_path / "model.onnx")

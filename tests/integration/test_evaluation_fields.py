@@ -94,7 +94,8 @@ HISTOGRAMS = [1] * (4 * SCORE_BINS)
 MESSAGES = {
     EntryKind.ANNOUNCEMENT: VectorInfo(
         base_digest="sha256:ab", sha256="cd", size=9, sequence=2, sample_count=30, class_counts=[20, 10],
-        start="small-1", generation=1, top_up_of=1, erases_through=1,
+        start="small-1", generation=1, top_up_of=1, erases_through=1, sent_before=True,
+        training={"epochs": 12, "steps": 200, "learning_rate": 5e-5, "noise": 0.08},
     ),
     EntryKind.EVALUATION: EvaluationReport(
         version="small-1",
@@ -102,13 +103,11 @@ MESSAGES = {
             "labels": [1], "predictions": [1], "images": [7], "scores": HISTOGRAMS, "refused": [1, 2], **RELIABILITY,
             "rest": {"answers": [3, 4], "scores": [1] * (2 * SCORE_BINS), **RELIABILITY},
         },
-        sums={"counts": [30, 20], "sums": [1.5, 2.5], "second": [4.25]},
         refusal="too far",
         groups=[{"trait": "sex", "value": "female", "scores": HISTOGRAMS}],
         about={"labels": "histology"},
         touched=True,
         patients={"taught": 90, "held_out": 30, "left_out": 5, "evaluated": 22},
-        guest={"counts": [9 << 20, 8 << 20], "sums": [3 << 20, 4 << 20], "noise": 2 << 20},
         patient_ids=PATIENT_IDS_SOME,
     ),
 }  # fmt: skip
@@ -157,8 +156,7 @@ def test_ledger_report_shows_every_sent_field(kind, small_base: BaseModelFolder,
         print_entry(state, len(state.ledger.entries()) - 1)
         lines = capsys.readouterr().out.splitlines()[1:]  # the first has the time
         assert not lines[0].startswith("Another version"), "the raw JSON was printed"
-        # The privacy guarantee changes with every further entry.
-        return "\n".join(line for line in lines if "no attacker can infer" not in line)
+        return "\n".join(lines)
 
     message = MESSAGES[kind]
     original = describe(message)

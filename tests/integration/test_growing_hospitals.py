@@ -7,14 +7,13 @@ from contextlib import ExitStack
 import pytest
 
 from agent.state_folder import BACKUP_FILES, StateFolder
-from aggregator.store.inbox import View
 from devcluster.ports import free_port
 from tests.integration.two_years import TwoYears
 
 
 @pytest.fixture
 def story(tmp_path):
-    """North and south are running, and have a final model under a short pace."""
+    """North and south are running, and have a finished model under a short pace."""
     port = free_port()
 
     def start_aggregator(policy):
@@ -30,20 +29,18 @@ def story(tmp_path):
         yield story
 
 
-def wait_for_status(story, text):
-    story.until(lambda: text in View.read(story.store).policies[0].status.waiting_for, text)
-
-
-def test_declined_work_is_named_and_offered_again(story):
+def test_declined_work_delays_no_update_and_is_offered_again(story):
     story._stop("north")
     story._draw(story._images("north") / "train", 4, *story.classes)
-    story.agents["north"] = story.consortium.agent("north", story.address, privacy={"max_update_norm_ratio": 1e-6})
-    wait_for_status(story, "declined to train generation 1: north (privacy.max_update_norm_ratio)")
-    wait_for_status(story, "declined to evaluate")
-    story._stop("north")
-    output = story.consortium.agent("north", story.address, "--once").succeed()
-    assert "its sums make" in output
-    assert "retraining from" in output
+    north = story.consortium.agent("north", story.address, privacy={"max_update_norm_ratio": 1e-6})
+    story.until(lambda: (update := story.status().update).number == 2 and not update.is_running, "the update's end")
+    assert north.terminate() == 0
+    assert "not retrained from " in north.output
+    assert "declined to evaluate " in north.output
+    version = story.status().update.version
+    assert (
+        f"evaluation of {version}: results for " in story.consortium.agent("north", story.address, "--once").succeed()
+    )
 
 
 def test_running_agent_finds_new_images_when_an_update_begins(story):

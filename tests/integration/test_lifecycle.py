@@ -1,4 +1,4 @@
-"""The life cycle of a consortium, command by command: merge, evaluation, fetch, withdrawal and rejoining."""
+"""The life cycle of a consortium, command by command: an update's three steps, fetch, withdrawal and rejoining."""
 
 from __future__ import annotations
 
@@ -12,44 +12,45 @@ from typing import Any
 import pytest
 from PIL import ExifTags, Image
 
+from aggregator.resources.update import StepName
 from datavector import export_release
 from datavector.utils.fs import sha256_file
 from tests.datavector.inference.raw_predictions import probabilities_of
-from tests.integration.conftest import HOSPITALS, POLICY
+from tests.integration.conftest import HOSPITALS, POLICY, POLICY_OF_THREE
 from tests.integration.processes import ENVIRONMENT, ROOT, Aggregator, Consortium
 
 
 @pytest.mark.story
-def test_consortium_lifecycle_from_first_merge_through_head_refit_to_withdrawal(consortium: Consortium, tmp_path: Path):
-    aggregator = consortium.aggregator(POLICY)
-    first = aggregator.wait_for("Ready", *HOSPITALS)  # merged with no agent connected
-    assert first.status.head
-    assert first.status.head.kind == "site"
-    assert first.status.evaluation
-    assert first.status.evaluation.site
-    assert not aggregator.store.evaluators(first.name)
+def test_consortium_lifecycle_from_first_update_to_withdrawal(new_consortium: Consortium, tmp_path: Path):
+    consortium = new_consortium
+    aggregator = consortium.aggregator(POLICY_OF_THREE | {"generations": {"most": 1}})
+    waiting = consortium.start("status", "--store", aggregator.store.root, "--wait", log="status")
 
-    # Two agents connect once, in turn. The third keeps running, and evaluates every new version.
-    for hospital in ("north", "south"):
-        output = consortium.agent(hospital, aggregator.address, "--once").succeed()
-        assert (
-            f"evaluation of {first.name}: feature statistics accepted: its sums make the next version's head" in output
-        ), aggregator.process.output
-    evaluation = aggregator.wait_for_evaluation(first.name, "north", "south")
-    assert evaluation.all
-    assert evaluation.all.images == sum(metrics.images for metrics in evaluation.hospitals.values())
+    # Two agents connect once for each step, in turn. The third keeps running.
+    def connect_for(expected: str) -> None:
+        for hospital in ("north", "south"):
+            assert expected in consortium.agent(hospital, aggregator.address, "--once").succeed()
+
     west = consortium.agent("west", aggregator.address)
-    refitted = aggregator.wait_for("Ready", *HOSPITALS, statistics=HOSPITALS)
-    assert refitted.status.head
-    assert refitted.status.head.kind == "hospitals"
-    assert tuple(refitted.status.head.hospitals) == HOSPITALS
-    aggregator.wait_for_evaluation(refitted.name, "west")
+    connect_for("delivered: ")
+    first = aggregator.wait_for_step(StepName.RETRAINING).version
+    assert aggregator.status().served_version == first
+    assert aggregator.versions()[first].status.is_interim
+    connect_for(f"retraining from {first}")
+    last = aggregator.wait_for_step(StepName.EVALUATING).version
+    connect_for(f"evaluation of {last}: results for ")
+    waiting.succeed()
+    assert aggregator.status().served_version == last
+    assert (aggregator.versions().keys(), len(aggregator.vectors())) == ({first, last}, 2 * len(HOSPITALS))
+    assert not aggregator.store.evaluators(first)
+    evaluation = aggregator.wait_for_evaluation(last, *HOSPITALS)
+    assert evaluation.all.images == sum(metrics.images for metrics in evaluation.hospitals.values())
     assert_ledger_matches_uploads(consortium, aggregator, "north")
 
     output = consortium.run("north", "release", "fetch", "--output", tmp_path / "release").succeed()
-    assert refitted.name in output
+    assert last in output
     assert "FAIL" not in output
-    assert set(read_description(tmp_path)["evaluation"]["hospitals"]) == {"west"}
+    assert set(read_description(tmp_path)["evaluation"]["hospitals"]) == set(HOSPITALS)
     assert_documented_client_matches_predict(consortium, tmp_path / "release", tmp_path)
     evaluate_command = ["evaluate", tmp_path / "release", "--all", "--report", tmp_path / "trial.html"]
     output = consortium.run("north", *evaluate_command, "--ca", consortium.certificates / "ca.crt").succeed()
@@ -57,22 +58,20 @@ def test_consortium_lifecycle_from_first_merge_through_head_refit_to_withdrawal(
     assert "data:image/png" in (tmp_path / "trial.html").read_text(encoding="utf-8")
 
     # South withdraws, which revokes every version that contains it. The others' earlier vectors would reveal south's,
-    # so they retrain when they next connect.
-    (south_vector,) = [vector for vector in aggregator.vectors() if vector.spec.hospital == "south"]
-    earlier_versions = aggregator.versions()
-    output = consortium.run("south", "lineage").succeed()
-    assert f"this hospital's images have contributed to: {south_vector.name}" in output
-    assert set(re.findall(r"trial-\w+", output)) == set(earlier_versions)
-    output = consortium.run("south", "withdraw", "--yes", "--reason", "a trial").succeed()
-    assert f"withdrawn: {south_vector.name}" in output
-    assert set(re.findall(r"trial-\w+", output)) == set(earlier_versions) >= {first.name, refitted.name}
+    # so they train again when they next connect.
+    south_vectors = [vector for vector in aggregator.vectors() if vector.spec.hospital == "south"]
+    for command in (["lineage"], ["withdraw", "--yes", "--reason", "a trial"]):
+        output = consortium.run("south", *command).succeed()
+        assert set(re.findall(r"south-\w+", output)) == {vector.name for vector in south_vectors}
+        assert set(re.findall(r"trial-\w+", output)) == {first, last}
+    assert "withdrawn: south-" in output
+    aggregator.wait_for_step(StepName.COLLECTING)
     assert "retraining from the base model" in consortium.agent("north", aggregator.address, "--once").succeed()
     without_south = aggregator.wait_for("Ready", "north", "west")
-    assert {aggregator.versions()[name].status.phase.value for name in earlier_versions} == {"Revoked"}
-    assert not aggregator.store.blob("south", south_vector.spec.artifact.digest).exists()
-    assert not aggregator.store.versions() & set(earlier_versions)
-    assert aggregator.store.backbones_with_statistics() == {without_south.spec.backbone_id}
-    aggregator.wait_for_evaluation(without_south.name, "west")
+    assert {aggregator.versions()[name].status.phase.value for name in (first, last)} == {"Revoked"}
+    assert not [*aggregator.store.root.glob("blobs/south/*")]
+    assert not aggregator.store.versions() & {first, last}
+    aggregator.wait_for_step(StepName.RETRAINING)
     assert west.terminate() == 0
     assert "Traceback" not in west.output
 
@@ -87,7 +86,7 @@ def test_consortium_lifecycle_from_first_merge_through_head_refit_to_withdrawal(
     consortium.run("west", "withdraw", "--yes").succeed()
     refused = consortium.run("north", "release", "fetch", "--output", tmp_path / "none")
     assert refused.wait() == 1
-    assert "policy 'trial' has no Ready version (1 of 2 hospitals; waiting for one more; asked for" in refused.output
+    assert "policy 'trial' has no Ready version (" in refused.output
     assert aggregator.process.terminate() == 0
     assert "Traceback" not in aggregator.process.output
 
@@ -120,7 +119,7 @@ def read_description(folder: Path) -> dict[str, Any]:
 
 
 def assert_ledger_matches_uploads(consortium: Consortium, aggregator: Aggregator, hospital: str) -> None:
-    """Compare a ledger with the aggregator's store: the vector by digest, the evaluation report by value."""
+    """Compare a ledger with the aggregator's store: the vectors by digest, the evaluation report by value."""
     output = consortium.run(hospital, "agent", "ledger", "--json").succeed()
     entries = [json.loads(line) for line in output.splitlines()]
     assert {entry["to"].partition(" ")[2] for entry in entries} == {"(spiffe://datavector.local/aggregator)"}
@@ -128,14 +127,12 @@ def assert_ledger_matches_uploads(consortium: Consortium, aggregator: Aggregator
     assert set(sent) == {"announcement", "vector", "visit"}
     assert len([entry for entry in entries if entry["state"] == "sent"]) == len(entries) / 2
 
-    (vector,) = [vector for vector in aggregator.vectors() if vector.spec.hospital == hospital]
-    blob = aggregator.store.blob(hospital, vector.spec.artifact.digest)
-    assert (sent["vector"]["bytes"], sent["vector"]["sha256"]) == (blob.stat().st_size, sha256_file(blob))
+    vectors = [vector for vector in aggregator.vectors() if vector.spec.hospital == hospital]
+    blobs = [aggregator.store.blob(hospital, vector.spec.artifact.digest) for vector in vectors]
+    listed = {(entry["bytes"], entry["sha256"]) for entry in entries if entry["what"] == "vector"}
+    assert listed == {(blob.stat().st_size, sha256_file(blob)) for blob in blobs}
     payload = sent["visit"]["said"]
     version = aggregator.versions()[sent["visit"]["version"]]
-    statistics = aggregator.store.load_feature_statistics(version.spec.backbone_id, hospital)
-    assert [int(count) for count in payload["sums"]["counts"]] == statistics.counts.tolist()
-    assert payload["sums"]["sums"] == statistics.sums.ravel().tolist()
     results = aggregator.store.load_evaluations(version.name)[hospital].counts
     assert sum(int(images) for images in payload["validation"]["images"]) == results.patients
 

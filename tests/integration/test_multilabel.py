@@ -10,6 +10,7 @@ from pathlib import Path
 import numpy as np
 from PIL import Image
 
+from aggregator.resources.update import StepName
 from tests.datavector.inference.raw_predictions import probabilities_of
 from tests.integration.conftest import POLICY
 from tests.integration.processes import Consortium
@@ -40,18 +41,18 @@ def test_partially_annotated_hospitals_merge_into_one_multilabel_model(new_conso
         draw_findings(consortium.data / name, annotated, seed)
     consortium.start(
         "base", "create", "--task", "multilabel", "--architecture", "mobilenet_v3_small", "--size", "32",
-        "--name", "tiny", "--images", consortium.data / "own", "--epochs", "4", "--output", consortium.base, log="base",
+        "--name", "tiny", "--images", consortium.data / "own", "--weights", "random", "--output", consortium.base,
+        log="base",
     ).succeed()  # fmt: skip
     aggregator = consortium.aggregator(POLICY)
     for hospital in ("north", "south"):
         output = consortium.agent(hospital, aggregator.address, "--once").succeed()
         assert f"The manifest does not annotate {'spot' if hospital == 'north' else 'red'}" in output
-    aggregator.wait_for("Ready", "north", "south")
+    aggregator.wait_for_step(StepName.EVALUATING)
     for hospital in ("north", "south"):
         assert "results for " in consortium.agent(hospital, aggregator.address, "--once").succeed()
-    model = aggregator.wait_for("Ready", "north", "south", statistics=("north", "south"))
 
-    release = aggregator.store.release(model.name)
+    release = aggregator.store.release(aggregator.wait_for_step(StepName.ENDED).version)
     description = json.loads((release / "release.json").read_text())
     assert description["classes"] == list(FINDINGS)
     trained_findings = {

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 
+from aggregator.resources.update import StepName
 from tests.integration.conftest import POLICY
 from tests.integration.processes import Consortium
 
@@ -26,6 +27,7 @@ def test_offline_hospital_uploads_evaluates_fetches_and_withdraws_via_bundles(ne
     assert "written into the bundle (sequence 1" in run_west()
     relay()
     model = aggregator.wait_for("Ready", "north", "west")
+    aggregator.wait_for_step(StepName.EVALUATING)
     relay()
     assert f"evaluation of {model.name}: the report is in the bundle" in run_west()
     fetched = consortium.run("west", "release", "fetch", "--output", consortium.folder / "model").succeed()

@@ -52,7 +52,6 @@ def test_erasure_guide_records_a_request(new_consortium):
     aggregator.wait_for("Ready", "north", "south")
     guide = for_a_process("docs/erasure.md").replace("/data/keratosis/17.png", str(images[17]))
     guide = re.sub(r", (trial|north)-[0-9a-f]{10}(?!, before)|, the evaluation results of 5 versions", "", guide)
-    guide = guide.replace("feature statistics, ", "")
     reader = GuideReader(north)
 
     assert_samples_are_printed(section(guide, "1. Look the patient up"), reader)

@@ -12,12 +12,13 @@ import urllib.request
 from collections.abc import Callable
 from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
-from functools import partial
 from pathlib import Path
 
 import numpy as np
 from PIL import Image
 
+from aggregator.resources.policy import PolicyStatus
+from aggregator.resources.update import Outcome, StepName
 from aggregator.store.inbox import View
 from datavector.status.overview import read_overview
 from tests.datavector.training.dinov2 import ARCHITECTURE
@@ -63,7 +64,7 @@ class TwoYears:
         self._change_base("first")
         for hospital, days in (("north", 365), ("south", 20)):
             self._join(hospital, days)
-        self._wait_until_final()
+        self._wait_until_finished()
         server = self.consortium.start(
             "serve", self.store, "--web", "--ca", "certs/ca.crt", "--listen", "127.0.0.1:0", log="serve"
         )
@@ -75,8 +76,7 @@ class TwoYears:
         self._command("certs", "issue", "--hospital", "west")
         self._add_patients("west", *self.classes)
         self.consortium.agent("west", self.address, "--once").succeed()
-        awaited = re.compile("is retraining, and waits until [^;]* for west(;|$)")
-        self.until(partial(self._status_matches, awaited), "the update to wait for west")
+        self._wait_for_only("west", StepName.RETRAINING)
         while_waiting()
         self._restart("west")
         self.check()
@@ -86,26 +86,34 @@ class TwoYears:
         self._stop("north")
         before = self._release()["version"]
         sizes = []
-        for step in ("retraining", "fitting the final head", ""):
+        for step in (StepName.RETRAINING, StepName.EVALUATING, StepName.ENDED):
             self._draw(self._images("north") / "train", 4, *self.classes)
             sizes.append(len([*self._images("north").glob("train/*/*")]))
             output = self.consortium.agent(
                 "north", self.address, "--once", privacy={}, evaluation={"max_per_day": 1000}
             ).succeed()
             assert ("Left for the next update" in output) == (len(sizes) > 1)
-            if step:
-                awaited = re.compile(f"is {step}, and waits until [^;]* for north(;|$)")
-                self.until(partial(self._status_matches, awaited), step)
+            if step is StepName.RETRAINING:
+                self._wait_for_only("north", step)
                 assert self._release()["version"] == before
+            elif step is StepName.EVALUATING:
+                self._wait_for_only("north", step)
         self.until(lambda: self._release()["version"] != before, "the update's model")
         release = self._release()
         assert [entry["sampleCount"] for entry in release["inputs"] if entry["hospital"] == "north"] == sizes[:1] * 2
-        assert release["head"]["hospitals"].keys() == self.agents.keys() | {"north"}
         self._restart("north")
         self.check()
 
-    def _status_matches(self, pattern: re.Pattern) -> bool:
-        return bool(pattern.search(View.read(self.store).policies[0].status.waiting_for))
+    def status(self) -> PolicyStatus:
+        (policy,) = View.read(self.store).policies
+        return policy.status
+
+    def _wait_for_only(self, hospital: str, step: StepName) -> None:
+        def awaits_only_it() -> bool:
+            update = self.status().update
+            return (update.step, update.awaited_hospitals) == (step, (hospital,))
+
+        self.until(awaits_only_it, f"{step} to wait only for {hospital}")
 
     def live_on(self) -> None:
         self._correct_labels()
@@ -167,7 +175,7 @@ class TwoYears:
         self.check()
 
     def _move(self, name: str, *options: str) -> None:
-        """Two hospitals finish with the new base model, and clients keep the old one until the third has too."""
+        """Two hospitals train the new base model, and clients keep the old one while the update awaits the third."""
         served = self._release()["version"]
         *early, late = sorted(self.agents)
         self._change_base(name, *options)
@@ -175,9 +183,7 @@ class TwoYears:
         self.until(lambda: missing in self._page(), missing)
         for hospital in early:
             self._restart(hospital)
-        self.until(
-            lambda: f"have not finished training the new base model: {late} (" in self._page(), "the third to be missed"
-        )
+        self._wait_for_only(late, StepName.COLLECTING)
         assert f"Missing west : withdrawn. {late} : not moved" in self._page()
         assert self._predict("nevus")["model"]["version"] == served
         self._restart(late)
@@ -192,13 +198,13 @@ class TwoYears:
     # --- The truth
 
     def check(self) -> None:
-        self._wait_until_final()
+        self._wait_until_finished()
         release = self._release()
         sizes = {name: len([*self._images(name).glob("train/*/*")]) for name in sorted(self.agents)}
         assert (release["base"]["name"], release["classes"]) == (self.consortium.base.name, self.classes)
         inputs = [(entry["hospital"], entry.get("generation", 0), entry["sampleCount"]) for entry in release["inputs"]]
         assert sorted(inputs) == [(name, generation, size) for name, size in sizes.items() for generation in (0, 1)]
-        assert release["head"]["kind"] == "hospitals"
+        assert release["head"]["kind"] == "site"
         results = release["evaluation"]["hospitals"]
         patients = {name: result["images"] + (result["refused"] or 0) for name, result in results.items()}
         assert patients == dict.fromkeys(sizes, TEST_PATIENTS * len(self.classes))
@@ -214,27 +220,25 @@ class TwoYears:
         assert f"Contributed {', '.join(f'{name} ({size} images)' for name, size in sizes.items())} Missing" in page
         assert all(f"{POLICY_NAME}: {size} images, 2 vectors" in page for size in sizes.values())
 
-    def _wait_until_final(self) -> None:
-        def is_final() -> bool:
+    def _wait_until_finished(self) -> None:
+        def is_finished() -> bool:
             for agent in self.agents.values():
                 assert not agent.ended, agent.output
             if any((self.store / "inbox").glob("*.json")):
                 return False
             view = View.read(self.store)
             [status] = [policy.status for policy in view.policies]
-            assert not re.search("quarantined|failed", status.waiting_for), status.waiting_for
-            served = next((version for version in view.versions if version.name == status.served_version), None)
-            is_idle = (
-                status.waiting_for.startswith(f"{status.served_version} is Ready") and ";" not in status.waiting_for
-            )
-            return (
-                is_idle
-                and served.status.evaluation.hospitals.keys() >= self.agents.keys()
-                and len(served.spec.feature_statistics) == len(self.agents)
-                and self._release()["version"] == served.name
-            )
+            update = status.update
+            assert not any(vector.quarantine_reason for vector in view.vectors), status.conditions
+            assert not (update and update.failed_version), status.waiting_for
+            if not update or update.outcome is not Outcome.SERVED or status.next_update.reason:
+                return False
+            (served,) = (version for version in view.versions if version.name == update.version)
+            release = self._release()
+            is_published = release["version"] == served.name and not release.get("interim")
+            return is_published and served.status.evaluation.hospitals.keys() >= self.agents.keys()
 
-        self.until(is_final, "the final model")
+        self.until(is_finished, "the update's last model")
 
     def _release(self) -> dict:
         return json.loads((self.store / "releases" / POLICY_NAME / "release.json").read_bytes())
