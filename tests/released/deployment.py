@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import sqlite3
 from contextlib import ExitStack, closing
 from dataclasses import dataclass
@@ -13,11 +14,12 @@ from aggregator.embedded.registry import REGISTRY_FILE
 from aggregator.store.files import Store
 from datavector.apps.demo.deployment import write_toml
 from datavector.apps.pacs.settings import ArchiveSettings
+from devcluster.pages import page
 from devcluster.ports import free_port
 from tests.harness.forking import start
 from tests.integration.processes import ENVIRONMENT, ROOT, Aggregator, Process, policy_file
 
-POLICY = {"baseModelRef": "tiny", "trigger": {"minHospitals": 2, "quietPeriodSeconds": 0}}
+POLICY = {"trigger": {"minHospitals": 2, "quietPeriodSeconds": 0}}
 EPOCHS = {"east": 8}  # enough to stop east during training; the others train for 4
 EVALUATOR = "evaluator"  # the hospital that only evaluates
 AIR_GAPPED = ("island", "valley")
@@ -29,7 +31,7 @@ class Command(Process):
 
     def __init__(self, code: Path, arguments: tuple[str | Path, ...], log: Path) -> None:
         self.log = log
-        environment = ENVIRONMENT | {"PYTHONPATH": str(Path(__file__).with_name("startup")) if code == ROOT else ""}
+        environment = ENVIRONMENT | {"PYTHONPATH": ""}
         module = "tests.released.tiny_networks" if code == ROOT else "datavector"
         self._process = start(module, *arguments, code=code, output=log, environment=environment, folder=log.parent)
 
@@ -47,6 +49,20 @@ class Deployment:
     exit_stack: ExitStack
     code: Path = ROOT
 
+    @property
+    def base(self) -> Path:
+        """The base model of the policy: the successor, once `upgrade_base` has made it."""
+        return self.folder / ("base-2" if (self.folder / "base-2/base.json").exists() else "base")
+
+    def upgrade_base(self) -> None:
+        """Create the successor with the manual's command. Random weights stand in for published ones."""
+        (command,) = re.findall(r"\$ datavector (base upgrade .+)", page("docs/upgrading.md"))
+        arguments = (*command.split(), "--epochs=4")
+        attempt = self.start(*arguments, log="upgrade")
+        if attempt.wait():
+            assert "give --weights" in attempt.output
+            self.start(*arguments, "--weights=random", log="upgrade").succeed()
+
     def start(self, *arguments: str | Path, log: str) -> Command:
         """Start a command, which is killed at teardown if it is still running."""
         command = Command(self.code, arguments, self.folder / f"{log}.log")
@@ -57,11 +73,12 @@ class Deployment:
         """Start the aggregator on its store, with these changes to its policy."""
         folder = self.folder / "site"
         folder.mkdir(exist_ok=True)
-        (folder / "policy.yaml").write_text(policy_file(POLICY | policy))
+        base_name = json.loads((self.base / "base.json").read_text())["name"]
+        (folder / "policy.yaml").write_text(policy_file({"baseModelRef": base_name, **POLICY, **policy}))
         settings: dict[str, Any] = {
             "store": folder / "store",
             "policy": folder / "policy.yaml",
-            "base": self.folder / "base",
+            "base": self.base,
             "listen": "127.0.0.1:0",
             "tls": self._tls("aggregator"),
             "limits": {"poll_seconds": 1},
@@ -86,8 +103,6 @@ class Deployment:
             "data": {"path": self.folder / "data" / name},
             "training": {"epochs": EPOCHS.get(name, 4), "seed": 0},
         }
-        if name == "guest":
-            settings |= {"privacy": {"dp_max_auroc": 0.9}, "data": {"path": self.folder / "data/guest/manifest.csv"}}
         if name == EVALUATOR:
             settings["training"] = {"enabled": False}
         if self.medium(name).is_dir():

@@ -19,6 +19,7 @@ import numpy as np
 import pytest
 from PIL import Image
 
+from aggregator.resources.update import StepName
 from devcluster.ports import free_port
 from tests.datavector.apps.pacs.pacs import Pacs, expire_quiet_period, spooled_files
 from tests.files.dicom import write_dicom
@@ -36,7 +37,7 @@ from tests.released.tiny_networks import DIMENSIONS, DINOV2
 
 # Close enough for the out-of-distribution detector of a tiny network to pass its self-test.
 COLOURS = {"keratosis": (190, 110, 70), "nevus": (160, 110, 90)}
-TINY_DINOV2 = ("--architecture", DINOV2, "--size=42")
+TINY_DINOV2 = ("--architecture", DINOV2, "--weights=random", "--size=42")
 TINY_TIMM = (
     "--architecture=timm/test_vit", "--weights=random", "--size=32", "--model-arg=depth=2", "--model-arg=embed_dim=16",
     "--model-arg=num_heads=2", "--model-arg=patch_size=8", "--model-arg=init_values=0.1",
@@ -120,7 +121,7 @@ def write_images(folder: Path, seed: int, variant: str) -> None:
 
 
 def run_consortium(deployment: Deployment, *members: str) -> None:
-    aggregator = deployment.start_aggregator()
+    aggregator = deployment.start_aggregator(expectedMembers=members)
 
     def run(name: str, *command: str) -> None:
         deployment.run_hospital(name, aggregator.address, *command).succeed()
@@ -140,7 +141,7 @@ def run_consortium(deployment: Deployment, *members: str) -> None:
         last_line_at = max(process.log.stat().st_mtime for process in (*agents, aggregator.process))
         return "Pending" not in phases and time.time() - last_line_at > QUIET_SECONDS
 
-    until(is_finished, "a final model", process=aggregator.process, interval=0.5)
+    until(is_finished, "a finished model", process=aggregator.process, interval=0.5)
     for agent in agents:
         assert agent.terminate() == 0, agent.output
     run(EVALUATOR, "agent", "--once")
@@ -175,14 +176,13 @@ def run_with_erasures(deployment: Deployment) -> None:
     deployment.run_hospital("north", aggregator.address, "agent", "--once", pin).succeed()
     assert aggregator.process.terminate() == 0, aggregator.process.output
 
-    run_consortium(deployment, "north", "south", "guest")
+    run_consortium(deployment, "north", "south")
 
     aggregator = deployment.start_aggregator()
     patients["north"].append(erase(deployment, "north", aggregator.address, FAR_DEADLINE_DAYS))
     deployment.run_hospital("north", aggregator.address, "agent", "--once", pin).succeed()
     patients["south"] = [erase(deployment, "south", aggregator.address, FAR_DEADLINE_DAYS)]
-    update = aggregator.store.root / "updates/trial.json"
-    until(lambda: json.loads(update.read_text())["stage"] != "ended", "an update", process=aggregator.process)
+    aggregator.wait_for_step(StepName.COLLECTING)
     assert aggregator.process.terminate() == 0, aggregator.process.output
     erasures = {
         hospital: {patient: deployment.look_up(hospital, patient)["erasures"] for patient in erased}

@@ -1,6 +1,6 @@
 """What a release has written: recorded once by record.py, and opened by every later version.
 
-North and south have a final model. West has withdrawn, east was stopped during training, and centre has not started.
+North and south have a finished model. West has withdrawn, east was stopped during training, and centre has not started.
 Since 9c8c35c, a further hospital has only evaluated that model. Since d4256ac, south has personalised it.
 README.md says what the variants and the additions have besides.
 
@@ -39,7 +39,7 @@ COMMITS = [line[:7] for line in _LINES]  # the oldest first
 STARRED = [line[:7] for line in _LINES if " * " in line]
 HOSPITALS = ("north", "south", "west", "east", "centre", "guest", EVALUATOR, *AIR_GAPPED)
 SIMULATION = (
-    "simulate", "data/north", "data/south", "--base", "base", "--epochs", "1", "--generations", "0",
+    "simulate", "data/north", "data/south", "--base", "base", "--set", "training.epochs=1", "--generations", "0",
     "--output", "simulation",
 )  # fmt: skip
 PERSONALISING_AGENT = ("agent", "--once", "--set", "personalised_model=true")

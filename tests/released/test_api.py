@@ -16,7 +16,7 @@ SIGNATURES = {
     "dirichlet_alpha=None, reference_images=None, rows=None, method='auto', generations=None, schedule=None, "
     "expect_members=False, rounds=None, fedavg_learning_rate=None, policy='simulation', epochs=None, seed=None, "
     "config=None, settings=None, base=None, task='multiclass', images_per_case=1, pixel_type=None, resize_mode=None, "
-    "flip=None, trainable_blocks=None, architecture=None, weights=None, size=None, window=None, percentiles=None",
+    "flip=None, architecture=None, weights=None, size=None, window=None, percentiles=None",
     "load_release": "path, *, ca=None, prevalence=None, signer=None, unsigned=False",
     "export_release": "release, file, *, ca=None, signer=None, unsigned=False",
     "Release.classify": "self, images, *, series=''",

@@ -2,7 +2,6 @@
 
 import pytest
 
-from datavector.utils.fs import sha256_file
 from tests.integration.processes import Aggregator, until
 from tests.released.deployment import AIR_GAPPED, NO_AGGREGATOR, Deployment, json_lines
 
@@ -10,18 +9,17 @@ pytestmark = pytest.mark.parametrize("recording_name", ["7a039ed-offline"])
 
 
 def relay_vector_and_withdrawal(recorded: Deployment) -> None:
-    """Deliver island's vector and valley's withdrawal, and check that both sides have learnt of them."""
-    sha256 = sha256_file(recorded.folder / "island/state/vector.safetensors")
-    aggregator = recorded.start_aggregator(suspend=True)
+    """Deliver island's bundle, whose vector is for a retired base model, and valley's withdrawal."""
+    aggregator = recorded.start_aggregator()
     assert consents(aggregator) == {"valley": "Granted"}
     for name in AIR_GAPPED:
         assert f"from-{name}.letter is delivered" in recorded.relay(name, aggregator.address)
-    until(lambda: consents(aggregator) == {"island": "Granted", "valley": "Withdrawn"}, "the vector and the withdrawal")
-    assert f"sha256:{sha256}" in {vector.spec.artifact.digest for vector in aggregator.vectors()}
+    until(lambda: consents(aggregator) == {"valley": "Withdrawn"}, "the withdrawal")
+    assert not [*aggregator.store.root.glob("blobs/island/*")]
     assert "withdrawn: valley-" in recorded.run_hospital("valley", NO_AGGREGATOR, "withdraw", "--yes").succeed()
-    recorded.run_hospital("island", NO_AGGREGATOR, "agent", "--once").succeed()
+    assert "base upgrade" in recorded.run_hospital("island", NO_AGGREGATOR, "agent", "--once").succeed()
     ledger = json_lines(recorded.run_hospital("island", NO_AGGREGATOR, "agent", "ledger", "--json").succeed())
-    assert "sent" in [entry["state"] for entry in ledger if entry["what"] == "vector"]
+    assert [entry["state"] for entry in ledger if entry["what"] == "vector"] == ["sending", "written"]
 
 
 def consents(aggregator: Aggregator) -> dict[str, str]:
@@ -29,11 +27,11 @@ def consents(aggregator: Aggregator) -> dict[str, str]:
     return {vector.spec.hospital: vector.spec.consent.value for vector in vectors}
 
 
-def test_aggregator_accepts_recorded_bundles(recorded: Deployment):
+def test_aggregator_answers_recorded_bundles(recorded: Deployment):
     relay_vector_and_withdrawal(recorded)
 
 
-def test_agents_read_a_recorded_bundle_and_repeat_their_spooled_calls(recorded: Deployment):
+def test_agents_read_a_recorded_bundle_and_repeat_their_spooled_withdrawal(recorded: Deployment):
     for name in AIR_GAPPED:
         (recorded.medium(name) / f"from-{name}.letter").unlink()
     assert "epoch" not in recorded.run_hospital("island", NO_AGGREGATOR, "agent", "--once").succeed()

@@ -10,7 +10,7 @@ BEFORE_ODDS_FACTORS = "d4256ac"
 
 @pytest.mark.parametrize("recording_name", [BEFORE_ODDS_FACTORS])
 def test_upgrade_makes_one_fit_due(recorded: Deployment):
-    address = recorded.start_aggregator(suspend=True).address
+    address = recorded.start_aggregator().address
 
     def version() -> str:
         return recorded.predict(*PERSONALISED_MODEL)[0]["model"]["version"]

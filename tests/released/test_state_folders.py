@@ -18,18 +18,21 @@ SAME_PATH = "--set=data.path=/proc/self/cwd/data/{}"
 
 
 @pytest.mark.parametrize("recording_name", [BEFORE_PIXEL_DIGESTS])
-def test_upgrade_keeps_the_vector_and_the_test_split(recorded: Deployment):
-    address = recorded.start_aggregator(suspend=True).address
+def test_move_keeps_the_test_split(recorded: Deployment):
+    aggregator = recorded.start_aggregator()
     state = StateFolder(recorded.folder / "north/state")
 
     def run() -> str:
-        return recorded.run_hospital("north", address, "agent", "--once").succeed()
+        return recorded.run_hospital("north", aggregator.address, "agent", "--once").succeed()
 
     def test_split() -> set:
         return {sample.pixels for sample in Roster.read(state).samples if sample.split == "test"}
 
-    assert "already uploaded" in run()
+    run()
     before = test_split()
+    assert aggregator.process.terminate() == 0
+    recorded.upgrade_base()
+    aggregator = recorded.start_aggregator()
     for file in recorded.folder.glob("data/centre/*/*0a.png"):
         file.rename(recorded.folder / "data/north" / file.parent.name / f"new-{file.name}")
     (recorded.folder / "data/north/nevus/damaged.png").write_bytes(b"no image")
@@ -43,7 +46,7 @@ def test_upgrade_keeps_the_vector_and_the_test_split(recorded: Deployment):
 def test_evaluator_without_a_roster_loses_its_report_only_to_an_objection(recorded: Deployment, change: str):
     extract(f"additions/{BEFORE_ROSTERS}", recorded.folder)
     images = recorded.folder / "data" / EVALUATOR
-    address = recorded.start_aggregator(suspend=True).address
+    address = recorded.start_aggregator().address
     state = StateFolder(recorded.folder / EVALUATOR / "state")
     assert state.page.is_file()
     if change == "new image":
@@ -58,7 +61,7 @@ def test_evaluator_without_a_roster_loses_its_report_only_to_an_objection(record
 def test_upgrade_from_row_filters_erases_nobody_by_mistake(recorded: Deployment):
     """Valley has trained under `data.filter`. Its first image has a second row, and one file was always damaged."""
     extract(f"additions/{BEFORE_PIXEL_DIGESTS}", recorded.folder)
-    address = recorded.start_aggregator(suspend=True).address
+    address = recorded.start_aggregator().address
     state = StateFolder(recorded.folder / "valley/state")
     manifest = recorded.folder / "data/valley/manifest.csv"
     manifest.write_text(manifest.read_text().replace("keratosis01a,XC,yes", "keratosis01a,XC,no"))
@@ -90,9 +93,11 @@ def test_upgrade_from_row_filters_erases_nobody_by_mistake(recorded: Deployment)
 def test_hospital_keeps_its_vector_and_report_when_its_row_filter_has_moved(recorded: Deployment, setting: str):
     state = StateFolder(recorded.folder / "south/state")
     assert json.loads(state.roster.read_bytes())["data"]["filter"] == {"modality": "XC"}
-    address = recorded.start_aggregator(suspend=True).address
+    address = recorded.start_aggregator().address
     moved = f"--set=data.{setting}.modality=XC"
-    assert "already uploaded" in recorded.run_hospital("south", address, "agent", "--once", moved).succeed()
+    vector = state.vector.read_bytes()
+    recorded.run_hospital("south", address, "agent", "--once", moved).succeed()
+    assert state.vector.read_bytes() == vector
     assert (state.page.is_file(), Answers(state)._read().closed_entries) == (True, 0)
 
 
@@ -101,5 +106,5 @@ def test_agent_erases_local_heads(recorded: Deployment):
     """They hold the features of patients' images."""
     local_heads = recorded.folder / "north/state/local-heads"
     assert any(local_heads.iterdir())
-    recorded.run_hospital("north", recorded.start_aggregator(suspend=True).address, "agent", "--once").succeed()
+    recorded.run_hospital("north", recorded.start_aggregator().address, "agent", "--once").succeed()
     assert not local_heads.exists()

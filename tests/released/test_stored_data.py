@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
-import json
 import tarfile
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 import yaml
 
 from agent.consent.answers import Answers
 from agent.state_folder import StateFolder
 from aggregator.cluster.registry import KINDS
-from aggregator.resources.version import newest_served
-from aggregator.store.migrations import decode
+from aggregator.resources.stored import decode
+from aggregator.resources.update import Outcome, StepName
+from aggregator.resources.version import Phase, newest_served
+from datavector.artifacts.base_model import BaseModelFolder
+from datavector.artifacts.reference_images import load_reference
 from datavector.utils.fs import sha256_file
 from tests.integration.processes import ROOT, until
 from tests.released.deployment import EVALUATOR, Deployment, stored_resources
@@ -25,8 +28,9 @@ ESSENTIAL_FIELDS = (("spec", "hospital"), ("spec", "consent"), ("spec", "artifac
 WITH_BACKUP = recorded_since("02d2591")
 WITH_SIMULATION = [name for name in recorded_since("6ade160") if name in COMMITS]  # no variant has one
 WITH_EVALUATOR = recorded_since("9c8c35c")
-GOING_ON = [*STARRED, "d6fc5a7-multilabel", "fd211c7-cases", "0f5697a-guest"]  # each costs several trainings
-CANNOT_RESUME = {"609bb02": "its checkpoints carry a digest of settings that are gone"}
+GOING_ON = [*STARRED, "d6fc5a7-multilabel", "fd211c7-cases", "7a039ed-multilabel"]  # each costs three trainings
+# One of each base format, except the first, whose releases hospitals are not asked to evaluate.
+EVALUATED_LATER = ["0d774f8", "0f5697a-guest", "d6fc5a7-multilabel", "fd211c7-cases", "889db01", "f1e9f8d", "7a039ed"]
 
 
 def test_every_released_commit_has_a_recording():
@@ -41,8 +45,9 @@ def test_archive_holds_no_private_key(path: Path):
 
 
 def test_upgraded_aggregator_lists_every_resource_and_serves_the_same_model(recorded: Deployment):
-    names = [resource["metadata"]["name"] for resource in stored_resources(recorded)]
-    aggregator = recorded.start_aggregator(suspend=True)  # or it might merge a newer version before the fetch
+    names = {resource["metadata"]["name"] for resource in stored_resources(recorded)}
+    aggregator = recorded.start_aggregator()
+    until(lambda: "base upgrade" in aggregator.status().waiting_for, "the status", process=aggregator.process)
     status = recorded.start("status", "--store", aggregator.store.root, log="status").succeed()
     assert [name for name in (*names, "Withdrawn") if name not in status] == []
     fetch = ("release", "fetch", "--output", "again", "--unsigned")  # the recorded CA has signed it, not the fresh one
@@ -51,42 +56,14 @@ def test_upgraded_aggregator_lists_every_resource_and_serves_the_same_model(reco
     after, before = (sha256_file(recorded.folder / name / "1/model.onnx") for name in ("again", "release"))
     assert after == before
     assert aggregator.process.terminate() == 0
+    assert aggregator.versions().keys() <= names, "nothing is merged for a retired base model"
 
 
-@pytest.mark.parametrize("recording_name", GOING_ON)
-def test_upgraded_consortium_goes_on_to_a_new_model(recorded: Deployment, recording_name: str):
+def test_upgraded_agent_trains_nothing_and_its_withdrawal_leaves_nothing(recorded: Deployment, recording_name: str):
     aggregator = recorded.start_aggregator()
-    previous = newest_served(aggregator.versions().values())
-    first_vectors = {vector.name for vector in aggregator.vectors() if not vector.spec.start}
-    agents = {name: recorded.run_hospital(name, aggregator.address, "agent") for name in ("east", "centre", "north")}
-
-    def has_new_model() -> bool:
-        assert [agent.output for agent in agents.values() if agent.ended] == []
-        versions = aggregator.versions().values()
-        assert [version.status.message for version in versions if version.status.phase.value == "Failed"] == []
-        served = newest_served(versions)
-        is_final = served.has_final_head and served.spec.generation >= previous.spec.generation
-        return is_final and served.hospitals == ("centre", "east", "north", "south")
-
-    until(has_new_model, "a final model of four hospitals", process=aggregator.process)
-    first_training = agents["east"].output.partition("delivered: east-")[0]
-    assert ("epoch 1 of" in first_training) == (recording_name in CANNOT_RESUME)
-    if recording_name not in CANNOT_RESUME:
-        assert agents["north"].wait_for("already uploaded: ").split()[0] in first_vectors
-    assert recorded.run_hospital("west", aggregator.address, "agent", "--once").wait() == 1, "it has withdrawn"
-
-
-@pytest.mark.parametrize("recording_name", sorted({*RECORDED} - {*GOING_ON, *WITH_EVALUATOR}))
-def test_upgraded_agent_keeps_its_vector(recorded: Deployment):
-    """The tests above and below show this for the other recordings."""
-    address = recorded.start_aggregator(suspend=True).address
-    assert "already uploaded" in recorded.run_hospital("north", address, "agent", "--once").succeed()
-
-
-@pytest.mark.parametrize("recording_name", WITH_EVALUATOR)
-def test_upgrade_is_no_objection(recorded: Deployment):
-    address = recorded.start_aggregator(suspend=True).address
     states = {name: StateFolder(recorded.folder / name / "state") for name in ("north", EVALUATOR)}
+    if recording_name not in WITH_EVALUATOR:
+        del states[EVALUATOR]
 
     def reports() -> list[tuple[bytes | None, int]]:
         return [
@@ -94,11 +71,67 @@ def test_upgrade_is_no_objection(recorded: Deployment):
             for state in states.values()
         ]
 
-    before = reports()
-    outputs = {name: recorded.run_hospital(name, address, "agent", "--once").succeed() for name in states}
-    assert "already uploaded" in outputs["north"]
-    assert reports() == before
-    assert states[EVALUATOR].page.exists()
+    reports_before = reports()
+    vectors = states["north"].ledger.vectors()
+    outputs = {name: recorded.run_hospital(name, aggregator.address, "agent", "--once").succeed() for name in states}
+    assert "base upgrade" in outputs["north"]
+    assert "epoch" not in outputs["north"]
+    assert states["north"].ledger.vectors() == vectors != []
+    assert not [*states["north"].root.rglob("*.local.safetensors")]
+    if EVALUATOR in states:
+        assert reports() == reports_before, "an upgrade is no objection"
+        assert states[EVALUATOR].page.exists()
+
+    store = aggregator.store.root
+    versions = [name for name, version in aggregator.versions().items() if "north" in version.hospitals]
+    recorded.run_hospital("north", aggregator.address, "withdraw", "--yes").succeed()
+    patterns = ("blobs/north/*", "**/visits/**/north.*", "**/evaluations/north.*", *(f"*/{name}" for name in versions))
+    until(lambda: not any(any(store.glob(pattern)) for pattern in patterns), "the erasure", process=aggregator.process)
+    assert {aggregator.versions()[name].status.phase for name in versions} == {Phase.REVOKED}
+
+
+@pytest.mark.parametrize("recording_name", EVALUATED_LATER)
+def test_hospital_can_still_evaluate_the_served_release(recorded: Deployment):
+    aggregator = recorded.start_aggregator()
+    served = newest_served(aggregator.versions().values())
+    evaluators = aggregator.store.evaluators(served.name)
+    assert "results for " in recorded.run_hospital("centre", aggregator.address, "agent", "--once").succeed()
+    aggregator.wait_for_evaluation(served.name, *evaluators, "centre")
+    card = aggregator.store.release(served.name) / "MODEL_CARD.md"
+    until(lambda: "centre" in card.read_text(), "the model card", process=aggregator.process)
+
+
+def test_base_model_gets_a_successor_with_the_same_backbone_and_inputs(recorded: Deployment):
+    old = BaseModelFolder.load(recorded.base)
+    recorded.upgrade_base()
+    new = BaseModelFolder.load(recorded.base)
+    assert not new.is_retired
+    assert (new.architecture, new.classes, new.input) == (old.architecture, old.classes, old.input)
+    assert vars(new.classes) == vars(old.classes)
+    old_reference, new_reference = map(load_reference, (old, new))
+    for field in ("images", "labels", "held_out"):
+        assert np.array_equal(getattr(new_reference, field, None), getattr(old_reference, field, None))
+    if old.layout.by_name.keys() == new.layout.by_name.keys():  # or else LayerScale was folded into the weights
+        with old.open() as before, new.open() as after:
+            backbone = [name for name in new.layout.by_name if name.endswith("weight") and name not in new.head_tensors]
+            assert [name for name in backbone if not np.array_equal(before.read(name), after.read(name))] == []
+
+
+@pytest.mark.parametrize("recording_name", GOING_ON)
+def test_upgraded_consortium_goes_on_to_a_model_of_the_successor(recorded: Deployment):
+    """East was stopped while it trained the old base model."""
+    members = ("east", "north", "south")
+    recorded.upgrade_base()
+    aggregator = recorded.start_aggregator(expectedMembers=members, generations={"most": 0})
+    previous = newest_served(aggregator.versions().values())
+    for step in (StepName.EVALUATING, StepName.ENDED):
+        assert newest_served(aggregator.versions().values()).name == previous.name
+        for agent in [recorded.run_hospital(name, aggregator.address, "agent", "--once") for name in members]:
+            agent.succeed()
+        update = aggregator.wait_for_step(step)
+    served = newest_served(aggregator.versions().values())
+    assert (update.outcome, update.version, served.hospitals) == (Outcome.SERVED, served.name, members)
+    assert recorded.run_hospital("west", aggregator.address, "agent", "--once").wait() == 1, "it has withdrawn"
 
 
 @pytest.mark.parametrize("recording_name", WITH_BACKUP)
@@ -113,14 +146,18 @@ def test_backup_restores_vectors_withdrawals_and_models(recorded: Deployment):
 
 
 @pytest.mark.parametrize("recording_name", WITH_SIMULATION)
-def test_simulation_gains_a_row_without_training_again(recorded: Deployment):
+def test_simulation_folder_stays_unchanged_and_its_release_predicts(recorded: Deployment):
     folder = recorded.folder / "simulation"
-    vectors = {path: path.stat().st_mtime_ns for path in folder.glob("work/vectors/*")}
-    (before,) = json.loads((folder / "results.json").read_text())["rows"]
-    recorded.start(*SIMULATION, "--rows", "sum,merged", log="simulate").succeed()
-    _, after = json.loads((folder / "results.json").read_text())["rows"]
-    assert after["model"] == before["model"]
-    assert {path: path.stat().st_mtime_ns for path in vectors} == vectors != {}
+
+    def files() -> dict[Path, str]:
+        return {path: sha256_file(path) for path in folder.rglob("*") if path.is_file()}
+
+    before = files()
+    refused = recorded.start(*SIMULATION, "--rows", "merged", log="simulate")
+    assert refused.wait() != 0
+    assert "base upgrade" in refused.output
+    assert files() == before
+    assert "classified" in {result["status"] for result in recorded.predict("--unsigned", "simulation/release")}
 
 
 def test_operator_decodes_resources_written_by_released_version(recorded: Deployment):

@@ -20,9 +20,16 @@ if __name__ == "__main__":
     from tests.harness.forking import fork_merge_jobs
 
     if "agent" in sys.argv:
+        from agent import erasures
         from agent.consent import guard
 
+        erasures.HANDOVER_SECONDS = 0  # the test waits for its server itself
         guard.SECOND_LOOK_SECONDS = 0  # no export runs beside these tests
+    if "upgrade" in sys.argv:
+        from datavector.base_creation import upgrade
+        from tests.files.graph_cache import write_graph_cached
+
+        upgrade.write_graph = write_graph_cached
     fork_merge_jobs()
     DINOV2_CONFIGS[DINOV2] = Dinov2Config(**DIMENSIONS)
     shrink_mobilenet()
