@@ -63,13 +63,13 @@ def test_documented_aggregator_install_passes_helm_test(platform: Terminal, aggr
             "minHospitals: 2, quietPeriodSeconds: 10": "minHospitals: 1, quietPeriodSeconds: 0",
             "expectedMembers: [north, south]": "",
             "type: LoadBalancer": "type: ClusterIP",  # `--wait` would wait for an address
-            "--pixel-type gray --output": "--size 42 --epochs 1 --trainable-blocks 2 --output",
+            "--pixel-type gray --output": "--size 42 --output",
         },
     )
     draw_images(platform.folder / "reference", seed=9)
     installation, _ = doc.split("\n## 6. Admit a hospital\n")  # the next test admits one
     assert "Phase:          Succeeded" in output_of(platform.follow(installation), "helm test aggregator")
-    aggregator.until(lambda: "0 of 1 hospitals" in aggregator.kubectl("get", "mergepolicies"))
+    aggregator.until(lambda: "waiting for 1 hospital" in aggregator.kubectl("get", "mergepolicies"))
 
 
 @pytest.mark.smoke
@@ -95,7 +95,7 @@ def test_installed_agent_trains_and_uploads_vector(
     assert "STATUS: deployed" in hospital.type(install)
     assert "ok    data" in north.kubectl("logs", "deployment/north"), "ready means that the checks have passed"
     assert "ready" in hospital.type(inline_command(doc, "helm test north"))
-    aggregator.wait("mergepolicies/brain-mri", "jsonpath={.status.latestVersion}")
+    assert " is served" in in_receiver(aggregator, "datavector status --store /store --wait")
     north.until(lambda: "evaluation of" in north.kubectl("logs", "deployment/north"))
     verify = section(doc, "4. Verify the upload").replace(" --follow\n", "\n")
     for part in (verify, section(page("docs/hospital.md"), "Ledger")):
@@ -195,7 +195,13 @@ def test_replaced_host_folder_restarts_the_agent_and_its_objections_count(
     assert digest == f"sha256:{roster().vector}"
     assert vectors()[digest] == len(trained_pixels())
     assert not {sample.pixels[0] for sample in roster().samples} & {*objectors}
-    aggregator.until(lambda: "outcome" in aggregator.get(POLICY)["status"]["update"])
+    (name,) = (
+        vector["metadata"]["name"]
+        for vector in aggregator.items("datavectors")
+        if vector["spec"]["artifact"]["digest"] == digest
+    )
+    aggregator.until(lambda: aggregator.get(f"datavectors/{name}").get("status", {}).get("mergedIn"))
+    aggregator.wait(POLICY, "jsonpath={.status.update.outcome}=Served")
 
 
 def test_denied_hospital_stays_denied_after_helm_rollback(platform: Terminal, hospital: Terminal, aggregator: Space):
@@ -256,7 +262,7 @@ def test_emptied_volume_serves_again_from_a_backup_taken_during_a_merge(platform
     stall_jobs = {"spec": {"job": {"nodeSelector": {"missing": "label"}}}}
     resume_jobs = {"spec": {"job": {"nodeSelector": None}}}
     aggregator.patch(POLICY, stall_jobs)
-    aggregator.patch(POLICY, {"spec": {"method": {"name": "sum"}}})
+    aggregator.patch(POLICY, {"spec": {"method": {"name": "mean"}}})
     (merging,) = aggregator.until(lambda: versions_in_phase(aggregator, "Pending"))
     aggregator.until(lambda: merging in in_receiver(aggregator, "ls /store/versions"))
     back_up(aggregator, "during-merge")

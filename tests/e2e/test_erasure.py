@@ -22,7 +22,7 @@ HOSPITALS = ("north", "south", "east")
 RECEIVER = f"aggregator-receiver.{NAMESPACE}.svc"
 OPEN_SERVER = "serving.enabled=true,serving.open=true"
 PATIENT = "p17"
-POLICY = {"baseModelRef": "dinov2-small", "expectedMembers": HOSPITALS, "trigger": {"quietPeriodSeconds": 0}}
+POLICY = {"baseModelRef": "dinov2-small", "expectedMembers": HOSPITALS}
 CLIENT = """
 import io, json, sys, time, urllib.request, PIL.Image
 image = io.BytesIO()
@@ -67,7 +67,7 @@ def space(cluster, shell):
         f"datavector certs secret --read-only east-serving --namespace {NAMESPACE} | kubectl apply -f -",
         "helm upgrade --install datavector-crds charts/crds --namespace default",
         f"helm install aggregator charts/aggregator --namespace {NAMESPACE} --set {values} --wait",
-        "datavector base create --images reference --size 42 --epochs 1 --output base",
+        "datavector base create --images reference --size 42 --output base",
         f"tar -cf - base | kubectl -n {NAMESPACE} exec -i deployment/aggregator-receiver -- datavector base import -",
         f"kubectl -n {NAMESPACE} apply -f policy.yaml",
     ):

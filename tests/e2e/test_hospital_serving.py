@@ -69,7 +69,7 @@ def consortium(cluster, shell, running):
         "datavector certs secret --hospital east --namespace east --create-namespace | kubectl apply -f -",
         "helm upgrade --install datavector-crds charts/crds --namespace default",
         f"helm install aggregator charts/aggregator --namespace {NAMESPACE} --set {values} --wait",
-        "datavector base create --images reference --size 42 --epochs 1 --trainable-blocks 2 --output base",
+        "datavector base create --images reference --size 42 --output base",
         f"tar -cf - base | kubectl -n {NAMESPACE} exec -i deployment/aggregator-receiver -- datavector base import -",
         f"kubectl -n {NAMESPACE} apply -f policy.yaml",
         f"kubectl -n {NAMESPACE} port-forward service/aggregator-receiver {port}:8443 &",

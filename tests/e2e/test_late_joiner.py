@@ -22,7 +22,7 @@ KUBECTL = f"kubectl -n {NAMESPACE}"
 
 
 @pytest.mark.timeout(3600)
-def test_late_joiner_gets_the_weight_of_the_founders(cluster, shell_environment, tmp_path_factory):
+def test_late_joiner_gets_the_weight_of_the_first_hospitals(cluster, shell_environment, tmp_path_factory):
     platform = terminal("years", shell_environment, tmp_path_factory)
     space = Space(cluster, NAMESPACE)
     port = free_port()
@@ -35,7 +35,7 @@ def test_late_joiner_gets_the_weight_of_the_founders(cluster, shell_environment,
         (platform.folder / "policy.yaml").write_text(policy_file(policy))
         platform.type(f"{KUBECTL} apply -f policy.yaml")
         view = story.store / "view.json"
-        story.until(lambda: view.exists() and "0 of 2 hospitals" in view.read_text(), "the policy")
+        story.until(lambda: view.exists() and "Collecting: no vector yet" in view.read_text(), "the policy")
 
     def apply_secrets():
         platform.type(f"datavector certs secret --server --namespace {NAMESPACE} | kubectl apply -f -")

@@ -31,7 +31,11 @@ UPGRADE = (
 )
 SERVERS = "deployments/aggregator-serving"
 AGGREGATOR_PARTS = "deployments/aggregator-receiver", "deployments/aggregator-operator"
-POLICY = {"baseModelRef": "dinov2-small", "trigger": {"minHospitals": 1, "quietPeriodSeconds": 0}}
+POLICY = {
+    "baseModelRef": "dinov2-small",
+    "trigger": {"minHospitals": 1, "quietPeriodSeconds": 0},
+    "generations": {"most": 0},
+}
 CLIENT = """
 import io, sys, time, urllib.request, PIL.Image
 image = io.BytesIO()
@@ -88,7 +92,7 @@ def consortium(shell):
     shell.save("policy.yaml", policy_file(POLICY))
     for command in (
         "datavector certs issue --hospital south",
-        "datavector base create --images reference --size 42 --epochs 1 --trainable-blocks 2 --output base",
+        "datavector base create --images reference --size 42 --output base",
         f"tar -cf - base | kubectl -n {NAMESPACE} exec -i deployment/aggregator-receiver -- datavector base import -",
         f"kubectl -n {NAMESPACE} apply -f policy.yaml",
         f"kubectl -n {NAMESPACE} wait mergepolicy/trial --for=condition=Ready --timeout=10m",

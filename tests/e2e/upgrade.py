@@ -1,13 +1,16 @@
-"""Installs the last release on a node, upgrades it, and restores its backup. Only `make e2e-upgrade` runs this file."""
+"""Installs the last release on a node, upgrades it, restores its backup, and moves to the successor.
+
+Only `make e2e-upgrade` runs this file.
+"""
 
 import io
 import os
+import re
 import subprocess
 import sys
 import tarfile
 
 import pytest
-from PIL import Image
 
 from devcluster import ROOT
 from devcluster.images import AGGREGATOR
@@ -16,7 +19,6 @@ from tests.charts.rendering import for_helm
 from tests.e2e.conftest import terminal
 from tests.e2e.space import Space
 from tests.e2e.test_documented_workflow import (
-    IMAGE,
     INSTALL,
     POLICY,
     QUICK_TRAINING,
@@ -81,7 +83,7 @@ def test_model_survives_upgrade_and_restore(cluster, helm, old_checkout, shell_e
         "expectedMembers: [north, south]": "",
         "type: LoadBalancer": "type: ClusterIP",
         "$ datavector base create": f"$ PYTHONPATH={old_checkout} datavector base create",
-        "--images reference": "--images reference --size 42 --epochs 1 --trainable-blocks 2",
+        "--images reference": "--images reference --size 42",
         "crds: {enabled: true}": "crds: {enabled: true}\nbackup: {existingClaim: copies, schedule: '@yearly'}",
     }
     cluster.kubectl("create", "namespace", space.name)
@@ -104,22 +106,25 @@ def test_model_survives_upgrade_and_restore(cluster, helm, old_checkout, shell_e
     assert_serves(first, is_upgraded=False)
     back_up(space, "before-upgrade")
 
-    # 2. After the upgrade of both sides, a new vector replaces the one in the backup.
+    # 2. After the upgrade of both sides, the model is still served.
     platform.follow(upgrade)
-    assert_serves(first, is_upgraded=True)
-    Image.open(images / IMAGE).rotate(90).save(images / "melanoma/new.png")
     hospital.follow(section(page("docs/upgrading.md"), "Agent in Kubernetes"))
-    (second,) = space.until(lambda: vectors() - {first})
-    assert_serves(second, is_upgraded=True)
-    space.wait(f"datavectors/{first}", "condition=Erased")
-    hospital.type("helm uninstall north --namespace north --wait")  # or it would send that vector again
+    assert_serves(first, is_upgraded=True)
+    wait_for_reason(space, "BaseModelCurrent", "Retired")
 
-    # 3. The volume is lost. Today's release restores the old backup, beside the newer resources.
+    # 3. The volume is lost. Today's release restores the old backup.
+    hospital.type("kubectl -n north scale deployment/north --replicas=0; kubectl -n north delete pods --all")
     no_pods = "kubectl -n datavector scale deployment --all --replicas=0; kubectl -n datavector delete pods --all"
     doc = page("docs/backup-and-restore.md", {"kubectl delete node NODE": no_pods})
     platform.follow(section(doc, "Restore in Kubernetes"))
     wait_for_reason(space, "ModelAvailable", "HospitalsNotHeard")
-    space.until(lambda: "north" in in_receiver(space, "ls /store/unconfirmed").split())
-    in_receiver(space, "rm /store/unconfirmed/north")  # the team releases the hospital, whose agent is gone
+    hospital.type("kubectl -n north scale deployment/north --replicas=1")
     assert_serves(first, is_upgraded=True)
-    space.wait(f"datavectors/{first}", "condition=Ready")
+
+    # 4. The running agent moves to the successor.
+    (upgrade_base,) = re.findall(r"datavector base upgrade .+", page("docs/upgrading.md"))
+    platform.type(upgrade_base)
+    platform.type(next(line for line in commands(page(INSTALL, {"- base ": "- base-2 "})) if "base import" in line))
+    space.patch(POLICY, {"spec": {"baseModelRef": "dinov2-small-v2"}})
+    (second,) = space.until(lambda: vectors() - {first})
+    assert_serves(second, is_upgraded=True)
