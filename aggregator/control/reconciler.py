@@ -192,7 +192,7 @@ class Reconciler:
             for name in inbox_names & {vector.name for vector in snapshot.vectors}:
                 self._inbox.remove(name)
         if has_changed:  # the overview comes last, because nothing depends on it
-            build_overview(view, snapshot.bases, utc_now()).write(self.store.root)
+            build_overview(view, snapshot.bases).write(self.store.root)
             policy_names = [policy.name for policy in view.policies]
             record_default_model(self.store.root, policy_names, served_by_policy(view.versions).keys())
             self._view = view
@@ -362,7 +362,7 @@ class Reconciler:
         for scope_error in errors.values():
             self._log_error(scope_error)
         self._warn_of_exposure(snapshot)
-        self.metrics.set_policy_gauges(policies, snapshot.vectors, snapshot.versions, now)
+        self.metrics.set_policy_gauges(policies, snapshot.versions)
         self.on_settled(snapshot, {policy.name: policy.status.waiting_for for policy in policies})
         if STORE_SCOPE in errors:
             return now + RETRY_DELAY

@@ -5,7 +5,7 @@ The deletion of a single resource is taken to be deliberate. Only the following 
 - everything, if neither vectors nor versions are left;
 - all vectors, or all versions of the existing policies, if there were several and none is left;
 - the served version and the manually approved version of each existing policy;
-- the status of a resource that was recreated without it;
+- the status of a resource that was recreated without it, which for a policy is the record of its update;
 - the status of a resource whose files were restored from a backup, together with the view. Its current status may
   date from after the backup, or from a time when the volume was empty, and would get the restored files erased.
   What a withdrawal has erased or revoked keeps its status, and is erased again.
@@ -71,10 +71,8 @@ def _lost(
 
 
 def _lacks_status(resource: ViewResource) -> bool:
-    """Whether a vector or version was created without a status. A withdrawal's time counts as one: it cannot change."""
-    if isinstance(resource, DataVector) and resource.status.withdrawn_at:
-        return False
-    return not isinstance(resource, MergePolicy) and not resource.status.conditions
+    """Whether a resource was created without a status. A withdrawal's time counts as one: it cannot change."""
+    return not (resource.status.conditions or (isinstance(resource, DataVector) and resource.status.withdrawn_at))
 
 
 def _with_restored_blobs(

@@ -90,7 +90,7 @@ def new_version(
         summed = {*(entry.data_vector for entry in start.summed_inputs), *(vector.name for vector in vectors)}
         replaced = tuple(sorted(entries.keys() - summed))
     method = policy.spec.method.resolve(base.recipe.method)
-    sources = [(entry.data_vector, entry.digest, entry.is_inherited) for entry in inputs]
+    sources = [(entry.data_vector, entry.digest, entry.sample_count, entry.is_inherited) for entry in inputs]
     start_name = start.name if start else None
     inputs_hash = hashlib.sha256(canonical_json([base.digest, method.model_dump(), start_name, sources])).hexdigest()
     spec = VersionSpec(
