@@ -1,64 +1,123 @@
-"""A release's out-of-distribution detector: what it flags, and what it reveals about the reference set.
+"""A release's out-of-distribution detector: its two error rates, and what it reveals about the reference set.
 
-    python -m bench.safeguards.ood RELEASE MANIFEST --foreign DATA/knee DATA/chest DATA/brain-mri
+    python -m bench.safeguards.ood DATA/skin-sites SIMULATION --foreign DATA/knee DATA/chest DATA/brain-mri --size 224
 
-MANIFEST's test images should pass at every hospital, and those of the foreign data sets should be flagged.
+The network is the simulation's last DINOv2 model, at any size. Each draw takes a reference set from the training
+images, of all hospitals or of one. The hospitals' test images should pass, and those of the foreign data sets should
+be refused. "Fixed margin" is the same detector without the synthetic images, which limit its margin.
 
-With `--base BASE --weights STORE/versions/NAME/weights.safetensors`, detectors are also fitted on random halves of the
-reference set, and an attacker tells that half from the other. In the control, the halves are shuffled.
+With --leak, detectors are also fitted on random halves of the simulation's reference set, and an attacker tells that
+half from the other. In the control, the halves are shuffled.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict
+import tempfile
+from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
+import torch
 
-from bench.common.cli import create_parser
-from bench.common.predictions import predict_or_exit
+from bench.common.simulation import create_simulation_parser, open_simulation
 from bench.common.tables import print_table
+from datavector.apps.simulation.experiment import Experiment
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.reference_images import load_reference
 from datavector.artifacts.safetensors_io import FloatArray
-from datavector.data import ManifestOptions
-from datavector.data.index.manifest import read_manifest
+from datavector.backbones.factory import build_model, load_weights
+from datavector.base_creation.create_base import create_base
+from datavector.data import ImageDataset, ManifestOptions
 from datavector.evaluation.bootstrap import auroc
 from datavector.release.graph.onnx_graph import extract_features
 from datavector.release.graph.ood import OodDetector, OodOptions
+from datavector.release.graph.ood_self_test import draw_foreign_images
+from datavector.training.inference import run_inference
 
-FOREIGN_IMAGES = 60  # of each data set
+REFERENCE_IMAGES = (40, 128)
+MAX_IMAGES = 150  # of each hospital and split
+FOREIGN_IMAGES = 80  # of each data set
+DRAWS = 24
 DETECTORS = 200  # that are attacked; as many more calibrate the attack
 
 
+class Embedder:
+    """Computes the features that a detector reads. It skips the blocks behind them."""
+
+    def __init__(self, base: BaseModelFolder, weights: Path) -> None:
+        self.base = base
+        self.block = OodOptions.for_base(base, 0).block
+        self.network = build_model(base)
+        load_weights(self.network, base, weights)
+        encoder = self.network.get_submodule("encoder")
+        encoder.layers = encoder.layers[: self.block + 1]
+
+    def embed(self, images: torch.Tensor) -> FloatArray:
+        features = run_inference(self.network, self.base, images, block=self.block, dtype=torch.bfloat16).block_features
+        assert features is not None
+        return features.numpy()
+
+    def embed_split(self, data: Path, split: str, count: int, *, by_hospital: bool = True) -> dict[str, FloatArray]:
+        """Embed a random sample of a split of a data set, by hospital, with one image for each patient."""
+        dataset = ImageDataset.read(data / "manifest.csv", ManifestOptions(subgroup_columns=["hospital"] * by_hospital))
+        by_patient = {record.group or record.path: record for record in dataset if record.split == split}
+        records = [[*by_patient.values()][index] for index in np.random.default_rng(1).permutation(len(by_patient))]
+        features = {}
+        for name in sorted({record.subgroups.get("hospital", "") for record in records}):
+            sample = [record for record in records if record.subgroups.get("hospital", "") == name][:count]
+            decoded = replace(dataset, records=sample, classes=dataset.observed_classes).decode(self.base.input)
+            features[name] = self.embed(decoded.images)
+        return features
+
+
 def main() -> None:
-    parser = create_parser(__doc__)
-    parser.add_argument("release", type=Path)
-    parser.add_argument("manifest", type=Path)
-    parser.add_argument("--foreign", type=Path, nargs="+", default=[], help="folders with a manifest.csv")
-    parser.add_argument("--base", type=Path)
-    parser.add_argument("--weights", type=Path)
+    parser = create_simulation_parser(__doc__)
+    parser.add_argument("--foreign", type=Path, nargs="+", required=True, help="other data sets' folders")
+    parser.add_argument("--size", type=int, default=126)
+    parser.add_argument("--leak", action="store_true")
     arguments = parser.parse_args()
-    groups = read_test_images(arguments.manifest)
-    for folder in arguments.foreign:
-        paths = [path for images in read_test_images(folder / "manifest.csv").values() for path in images]
-        indices = np.random.default_rng(0).permutation(len(paths))[:FOREIGN_IMAGES]
-        groups[f"foreign: {folder.name}"] = [paths[index] for index in indices]
+    federation = open_simulation(arguments.data, arguments.simulation)
+    trained = federation.base
+    weights = Experiment(federation).generation(federation.last_generation).weights
+    with tempfile.TemporaryDirectory() as folder:
+        base = create_base(
+            Path(folder), architecture=trained.architecture, classes=trained.classes, size=arguments.size
+        )
+        embedder = Embedder(base, weights)
+    train, test = (embedder.embed_split(arguments.data, split, MAX_IMAGES) for split in ("train", "test"))
+    foreign = [embedder.embed_split(data, "test", FOREIGN_IMAGES, by_hospital=False)[""] for data in arguments.foreign]
+    synthetic = embedder.embed(torch.from_numpy(draw_foreign_images(base.input)).permute(0, 3, 1, 2))
+    print_error_rates(base, train, test, np.concatenate(foreign), synthetic)
+    if arguments.leak:
+        print_leak(trained, weights)
+
+
+def print_error_rates(
+    base: BaseModelFolder,
+    train: Mapping[str, FloatArray],
+    test: Mapping[str, FloatArray],
+    foreign: FloatArray,
+    synthetic: FloatArray,
+) -> None:
+    random = np.random.default_rng(1)
     rows = {}
-    for name, paths in groups.items():
-        flags = [prediction["is_ood"] for prediction in predict_or_exit(arguments.release, paths)]
-        rows[name] = [str(len(flags)), "no detector" if None in flags else str(flags.count(True))]
-    print_table("Flagged as out-of-distribution", ("Images", "Flagged"), rows)
-    if arguments.base and arguments.weights:
-        print_leak(BaseModelFolder.load(arguments.base), arguments.weights)
-
-
-def read_test_images(manifest: Path) -> dict[str, list[Path]]:
-    by_hospital = defaultdict(list)
-    for record, row in read_manifest(manifest, ManifestOptions()):
-        if record.split == "test":
-            by_hospital[row.get("hospital", "")].append(record.path)
-    return dict(by_hospital)
+    for size in REFERENCE_IMAGES:
+        options = OodOptions.for_base(base, size)
+        large = [features for features in train.values() if len(features) >= size]
+        for source, pools in (("all hospitals", [np.concatenate([*train.values()])]), ("one", large)):
+            references = [random.permutation(pools[draw % len(pools)])[:size] for draw in range(DRAWS if pools else 0)]
+            cells = []
+            for limit in (synthetic, None) if references else ():
+                fitted = (OodDetector.fit(drawn, options, seed, foreign=limit) for seed, drawn in enumerate(references))
+                detectors = [*filter(None, fitted)]
+                refused = [[np.mean(detector.distances(own) >= 1) for own in test.values()] for detector in detectors]
+                accepted = [detector.distances(foreign) < 1 for detector in detectors]
+                shares = (np.mean(refused), np.mean(refused, axis=0).max(), np.mean(accepted))
+                cells.append(" / ".join(f"{100 * share:.1f}" for share in shares))
+            rows[f"{size} images of {source}"] = cells or ["", ""]
+    heading = f"{base.input.size} px, in %: own images refused / at the worst hospital / foreign ones accepted"
+    print_table(heading, ("Detector", "Fixed margin"), rows)
 
 
 def print_leak(base: BaseModelFolder, weights: Path) -> None:

@@ -24,7 +24,7 @@ from datavector.errors import ReleaseError
 MIN_IMAGES = 20  # fewer cannot give a threshold
 # A DINOv2 layer whose input is the output of this many blocks.
 LAYER_AFTER_BLOCK = "encoder.layers.encoder_layer_{}.ln_1"
-EARLY_BLOCK = 4  # 6 is about as good; 2 and 9 miss more
+EARLY_BLOCK = 4  # 3 and 5 are about as good
 SHRINKAGE = 0.5  # the weight of the isotropic part of the covariance
 # Reference images per retained principal component. More components detect no more OOD images, but reveal more about
 # the reference images: membership inference has an AUROC of 0.66 with 16 images per component, and of 1.00 with 2.
@@ -33,19 +33,22 @@ IMAGES_PER_COMPONENT = 16
 # mean gets noise, and a smaller reference set than this gets no components.
 MIN_IMAGES_FOR_BLOCK_COMPONENTS = 100
 FOLDS = 5  # of the cross-validation that sets the threshold
+THRESHOLD_STDS = 2.5  # above the reference set's mean distance
+# A narrow reference set is far from everything, and needs a margin for other hospitals' scanners. A broad one has no
+# room for a margin. The *room* is the distance of the nearest synthetic image, as a multiple of the plain threshold.
+ROOM_WITHOUT_MARGIN = 1.5
+ROOM_EXPONENT = 1 / 3
 
 
 class OodOptions(NamedTuple):
     """Which features a detector reads, and its threshold. bench/README.md has the error rates.
 
     Attributes:
-        threshold_stds: the threshold, in standard deviations above the reference set's mean distance.
-        margin: a factor on that threshold. An early block also tells hospitals' scanners apart, which must pass.
+        margin: the highest factor on the threshold. An early block also tells scanners apart, which must pass.
         mean_noise: the standard deviation of the noise on the mean, in units of a typical image's effect on it.
     """
 
     block: int = 0
-    threshold_stds: float = 2.5
     margin: float = 1.0
     mean_noise: float = 0.0
     has_components: bool = True
@@ -80,7 +83,12 @@ class OodDetector:
 
     @classmethod
     def fit(
-        cls, features: FloatArray, options: OodOptions, seed: int = 0, patients: NDArray[np.int64] | None = None
+        cls,
+        features: FloatArray,
+        options: OodOptions,
+        seed: int = 0,
+        patients: NDArray[np.int64] | None = None,
+        foreign: FloatArray | None = None,
     ) -> OodDetector | None:
         """Fit a detector; None if there are too few images, or their features are constant or not finite.
 
@@ -90,17 +98,21 @@ class OodDetector:
             features: those of the reference set, shape (images, features).
             seed: of the noise. It must be secret, and the same for all releases, so that they do not average it out.
             patients: a number for each image. One patient's images resemble each other, so they share a fold.
+            foreign: the features of synthetic images, which limit the margin.
         """
         if len(features) < MIN_IMAGES or not np.isfinite(features).all():
             return None
-        groups = np.arange(len(features)) if patients is None else np.unique(patients, return_inverse=True)[1]
-        folds = groups % FOLDS
+        if patients is None or len(set(patients)) < FOLDS:
+            patients = np.arange(len(features))
+        folds = np.unique(patients, return_inverse=True)[1] % FOLDS
         distances = [_fit(features[folds != fold], options).distances(features[folds == fold]) for fold in range(FOLDS)]
         held_out = np.concatenate(distances).astype(np.float64)
-        threshold = options.margin * float(held_out.mean() + options.threshold_stds * held_out.std())
+        threshold = float(held_out.mean() + THRESHOLD_STDS * held_out.std())
         if not 0 < threshold < np.inf:
             return None
         detector = _fit(features, options)
+        room = np.inf if foreign is None else float(detector.distances(foreign).min()) / threshold
+        threshold *= float(np.clip((room / ROOM_WITHOUT_MARGIN) ** ROOM_EXPONENT, 1, options.margin))
         noise_std = options.mean_noise * np.sqrt(features.var(axis=0).sum()) / len(features)
         mean = np.random.default_rng(seed).normal(detector.mean, noise_std).astype(FLOAT)
         # The noise is nearly orthogonal to every image, so it adds the same to all squared distances.

@@ -37,8 +37,12 @@ def fit_and_check_detector(
     images = np.concatenate([foreign, reference.images]) if known is None else foreign
     features = extract_features(base, weights, images, options.block)
     secret_seed = int.from_bytes(hashlib.sha256(np.ascontiguousarray(reference.images).data).digest())
-    detector = OodDetector.fit(features[len(foreign) :] if known is None else known, options, secret_seed)
+    foreign_features, reference_features = np.split(features, [len(foreign)])
+    patients = np.repeat(reference.patients, reference.sizes if len(reference.sizes) else 1)
+    detector = OodDetector.fit(
+        reference_features if known is None else known, options, secret_seed, patients, foreign_features
+    )
     if detector is None:
         return CheckedDetector()
-    test = run_self_test(detector, features[: len(foreign)])
+    test = run_self_test(detector, foreign_features)
     return CheckedDetector(detector if has_passed(test) else None, test)

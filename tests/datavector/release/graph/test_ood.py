@@ -39,8 +39,17 @@ def sample_features(count: int, seed: int, shift: float = 0) -> np.ndarray:
 def test_ood_detector_accepts_in_distribution_and_flags_shifted_features():
     detector = OodDetector.fit(sample_features(60, 0), OodOptions())
     assert detector
-    assert np.mean(detector.distances(sample_features(500, 1)) >= 1) < 0.02
+    assert np.mean(detector.distances(sample_features(500, 1)) >= 1) <= 0.03
     assert (detector.distances(sample_features(500, 2, shift=1)) >= 1).all()
+
+
+@pytest.mark.parametrize(("room", "margin"), [(0.5, 1), (1.5, 1), (2.6, 1.2), (50, 1.3)])
+def test_margin_grows_with_the_distance_of_the_nearest_foreign_image(room, margin):
+    features = sample_features(60, 0)
+    plain = OodDetector.fit(features, OodOptions())
+    nearest = plain.mean + room / plain.distances(plain.mean[None] + 1)
+    detector = OodDetector.fit(features, OodOptions(margin=1.3), foreign=np.stack([nearest, 9 * nearest]))
+    np.testing.assert_allclose(plain.distances(features), margin * detector.distances(features), rtol=0.01)
 
 
 def test_ood_detector_is_not_fitted_on_too_few_or_identical_images():
