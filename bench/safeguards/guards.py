@@ -1,101 +1,81 @@
-"""Whether the guards let honest hospitals pass, and whether screening catches a forged vector.
+"""What screening measures on honest vectors, and whether it catches a forged one.
 
-    python -m bench.safeguards.guards DATA --output RESULTS knee-0 skin-uneven-1
+    python -m bench.safeguards.guards DATA/knee SIMULATION
 
-The first table has the merged model's distance from the base model as a multiple of each hospital's own distance, which
-agents limit. In the second, the last hospital is an attacker, who changes its first vector before the upload.
+In each generation, the last hospital's vector is forged in turn.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+import tempfile
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 import numpy as np
 
-from bench.common.runs import create_runs_parser, open_runs, with_generations
+from bench.common.simulation import create_simulation_parser, open_simulation
 from bench.common.tables import print_table
-from bench.models.recipes import RECIPES, with_recipe
-from datavector.apps.simulation.experiment import Experiment
-from datavector.apps.simulation.federation import Federation, Generation
-from datavector.artifacts.base_model import BaseModelFolder, is_batchnorm_statistic
-from datavector.artifacts.safetensors_io import FloatArray
-from datavector.artifacts.vector import open_vector, write_vector
+from datavector.apps.simulation.federation import Federation
+from datavector.artifacts.safetensors_io import FloatArray, write_tensors
+from datavector.artifacts.vector import open_vector
+from datavector.artifacts.vector_noise import noise_scales
+from datavector.merge import MergeInput
+from datavector.merge.outliers import VectorMeasures, find_outliers, measure_vectors
+from datavector.merge.vector_set import cosine_matrix
 
+Forgery = Callable[[FloatArray, FloatArray, float], FloatArray]
+"""Maps a vector's tensor, standard normal values of its shape, and the scale of its noise to the forged tensor."""
 
-def as_noise(delta: FloatArray) -> FloatArray:
-    """Give a tensor a random direction, and keep its norm."""
-    noise = np.random.default_rng(0).standard_normal(delta.shape, dtype=np.float32)
-    return noise * np.float32(_norm([delta]) / _norm([noise]))
-
-
-ATTACKS: Mapping[str, Callable[[FloatArray], FloatArray]] = {
-    "times-10": lambda delta: 10 * delta,
-    "times-100": lambda delta: 100 * delta,
-    "sign-flip": np.negative,
-    "noise": as_noise,
+FORGERIES: Mapping[str, Forgery] = {
+    "Untrained, with noise": lambda _delta, normal, scale: scale * normal,
+    "Random, of the same length": lambda delta, normal, _scale: np.sqrt(np.square(delta).mean()) * normal,
+    "Negated": lambda delta, _normal, _scale: -delta,
+    "Multiplied by 10": lambda delta, _normal, _scale: 10 * delta,
 }
 
 
 def main() -> None:
-    parser = create_runs_parser(__doc__)
-    parser.add_argument("--recipe", choices=RECIPES, default="default", help="see bench.models.recipes")
-    parser.add_argument("--generations", type=int, default=1, help="the last generation of the first table")
-    arguments = parser.parse_args()
-    for run in open_runs(arguments):
-        federation = with_generations(with_recipe(run.federation, arguments.recipe), arguments.generations)
-        experiment = Experiment(federation)
-        generations = [experiment.generation(number) for number in range(federation.last_generation + 1)]
-        print_distances(federation, generations)
-        for generation in generations:
-            print(f"Generation {generation.number}: {'; '.join(generation.notes) or 'no guard has acted'}")
-        print_table(f"{run.name}: attacks", ["Outcome"], {name: [attack(federation, name)] for name in ATTACKS})
+    arguments = create_simulation_parser(__doc__).parse_args()
+    federation = open_simulation(arguments.data, arguments.simulation)
+    previous = None
+    for number in range(federation.last_generation + 1):
+        vectors = federation.vectors(previous)
+        steps = np.array([federation.schedule(federation.hospitals[name]).total_steps for name in vectors])
+        *others, last = map(MergeInput, vectors.values())
+        measures = measure_vectors(federation.base, [*others, last])
+        print_measures(f"Generation {number}", [*vectors], measures)
+        previous = federation.release(vectors, previous)
+        rows = {"Honest": ["; ".join(previous.notes) or "no guard has acted"]}
+        with tempfile.TemporaryDirectory() as folder:
+            forged = MergeInput(Path(folder, "forged"))
+            for title, forgery in FORGERIES.items():
+                forge(federation, last.path, forgery, forged.path)
+                *blamed, reason = find_outliers(measure_vectors(federation.base, [*others, forged]), steps)
+                rows[title] = [f"{reason or 'not caught'}; {sum(map(bool, blamed))} others are quarantined"]
+        print_table("Forged vectors", ["Outcome"], rows)
 
 
-def attack(federation: Federation, name: str) -> str:
-    """Merge the first vectors, of which the last is forged. Return what the aggregator says."""
+def forge(federation: Federation, honest: Path, forgery: Forgery, output: Path) -> None:
     base = federation.base
-    vectors = federation.vectors()
-    attacker = [*vectors][-1]
-    with base.open() as pretrained, open_vector(vectors[attacker], base) as honest:
-        weights = {spec.name: pretrained.read(spec.name) for spec in base.trainable_layout.tensors}
-        for tensor in _backbone_tensors(base):
-            weights[tensor] = weights[tensor] + ATTACKS[name](honest.read(tensor))
-    vectors[attacker] = federation.vector_path(attacker, name)
-    write_vector(vectors[attacker], base, weights)
-    aggregator = federation.start_aggregator(name)
-    for hospital, vector in vectors.items():
-        federation.upload(aggregator, hospital, vector)
-    aggregator.run_until_idle()
-    return "; ".join(aggregator.notes) or "not caught"
+    scales = noise_scales(base)
+    random = np.random.default_rng(0)
+    with open_vector(honest, base) as vector:
+        tensors = (
+            forgery(vector.read(spec.name), random.standard_normal(spec.shape, np.float32), scales.get(spec.name, 0.0))
+            for spec in base.vector_layout.tensors
+        )
+        write_tensors(output, base.vector_layout, tensors)
 
 
-def print_distances(federation: Federation, generations: list[Generation]) -> None:
-    base = federation.base
-    merged_distances = [_distance_from_base(base, generation.weights) for generation in generations]
+def print_measures(heading: str, hospitals: Sequence[str], measures: VectorMeasures) -> None:
+    cosines = cosine_matrix(measures.bias_gram)
     rows = {}
-    for name, path in federation.vectors().items():
-        with open_vector(path, base) as vector:
-            local_distance = _norm(vector.read(tensor) for tensor in _backbone_tensors(base))
-        hospital = federation.hospitals[name]
-        title = f"{name}: {len(hospital.train)} images, {federation.schedule(hospital).total_steps} steps"
-        rows[title] = [f"{distance / local_distance:.2f}" for distance in merged_distances]
-    heading = f"{federation.folder.name}: distances; the limit is {federation.settings.privacy.max_update_norm_ratio:g}"
-    print_table(heading, [f"Generation {generation.number}" for generation in generations], rows)
-
-
-def _distance_from_base(base: BaseModelFolder, weights: Path) -> float:
-    with base.open() as pretrained, base.open_weights(weights) as merged:
-        return _norm(merged.read(name) - pretrained.read(name) for name in _backbone_tensors(base))
-
-
-def _backbone_tensors(base: BaseModelFolder) -> list[str]:
-    names = [spec.name for spec in base.trainable_layout.tensors]
-    return [name for name in names if name not in base.head_tensors and not is_batchnorm_statistic(name)]
-
-
-def _norm(tensors: Iterable[FloatArray]) -> float:
-    return float(np.sqrt(sum(np.square(tensor, dtype=np.float64).sum() for tensor in tensors)))
+    for index, name in enumerate(hospitals):
+        to_peers = np.delete(cosines[index], index)
+        values = (np.sqrt(measures.gram[index, index]), measures.sizes[index], to_peers.mean(), np.abs(to_peers).max())
+        rows[name] = [f"{value:.3f}" for value in values]
+    title = f"{heading}: a random vector's cosine has a standard deviation of {measures.num_biases**-0.5:.4f}"
+    print_table(title, ("Norm", "Size", "Mean cosine", "Largest cosine"), rows)
 
 
 if __name__ == "__main__":

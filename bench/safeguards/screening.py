@@ -1,166 +1,138 @@
-"""How often the screening of feature statistics excludes an honest hospital, and how often it catches a harmful swap.
+"""How often the reference set condemns an honest first vector, and how often it catches swapped labels.
 
-    python -m bench.safeguards.screening DATA/skin-sites-224
-    python -m bench.safeguards.screening DATA/knee --simulation out/knee
+    python -m bench.safeguards.screening DATA/skin-sites SIMULATION [--train HOSPITAL]
 
-Each draw takes a reference set from all hospitals' training patients, or from one's, and a consortium of two or more
-hospitals. These send statistics of their other patients, as agents do. Then each hospital in turn swaps each pair of
-its classes. A swap is harmful if, unscreened, it costs the final head over 2 points of AUROC within hospitals on the
-test images. The features are those of the untuned network, or with --simulation those of a merged model.
-With --count-images, the same draws have the dimensions that agents up to version 0.21 send.
+Each draw takes a reference set from the test images, of all hospitals or of one. The shared head has seen none of them.
+A swap is imitated by exchanging two columns of an honest vector's logits. With --train, a hospital really trains with
+its two commonest classes swapped. The last column counts the honest merges that would start a search for harmful
+vectors. The model must be one of single images with one label.
 """
 
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, replace
-from itertools import combinations
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
+import torch
 from numpy.typing import NDArray
 
-from aggregator.pipeline.head_refit import MergedModel
-from aggregator.pipeline.reference_set import ReferenceSet, ReferenceSplit
-from aggregator.pipeline.screening import StatisticsRule
-from bench.common.cli import create_parser
+from aggregator.pipeline.harmful_vectors import is_significantly_worse
+from aggregator.pipeline.release_head import ADAPTATION_PENALTY
+from aggregator.pipeline.swapped_labels import SwapTest
+from bench.common.simulation import create_simulation_parser, open_simulation
 from bench.common.tables import print_table
-from datavector.apps.simulation.report.within_hospitals import StratifiedSamples
-from datavector.artifacts.base_model import BaseModelFolder
+from datavector.apps.simulation.federation import Federation
+from datavector.artifacts.base_model import BASE_WEIGHTS_FILE
+from datavector.artifacts.reference_images import ReferenceImages
 from datavector.artifacts.safetensors_io import FloatArray
-from datavector.artifacts.training_recipe import full_fine_tuning_recipe
-from datavector.backbones.factory import build_model
-from datavector.base_creation.create_base import create_base
 from datavector.base_creation.warm_start import HELD_OUT_FRACTION
-from datavector.data import ImageDataset, ManifestOptions
-from datavector.evaluation.patient_counts import MIN_CLASS_PATIENTS
+from datavector.evaluation.classification import balanced_accuracy
+from datavector.evaluation.patient_counts import evaluate_logits
 from datavector.head.linear import LinearHead
-from datavector.head.nested_statistics import allowed_dimensions
-from datavector.head.ridge import FeatureStatistics, compute_feature_statistics
-from datavector.labels import Classes, encode_labels, mask_rare_classes
-from datavector.release import MODEL_FILE
-from datavector.release.graph.onnx_graph import read_release_features
-from datavector.training.inference import run_inference
-from datavector.utils.console import progress
+from datavector.head.shared import fit_shared_head
+from datavector.merge import MergeInput, merge_vector_files
 
-REFERENCE_IMAGES = 100
-HARMFUL_LOSS = 0.02
-SOURCES = ("all hospitals", "one hospital")
-
-Statistics = Mapping[str, FeatureStatistics]
+REFERENCE_IMAGES = (40, 100, 200)
+COLUMNS = ("Honest quarantined", "Commonest pair caught", "Judged pairs caught", "Honest merge suspected")
 
 
-@dataclass(frozen=True)
-class Features:
-    """A data set, with one entry per image in each array. Only training images have a hospital here."""
+class Pool:
+    """The test images, from which reference sets are drawn, as the base model and the first merge see them."""
 
-    classes: Classes
-    values: FloatArray
-    labels: NDArray[np.int64]
-    patients: NDArray[np.str_]
-    hospitals: NDArray[np.str_]
-    test_values: FloatArray
-    test: StratifiedSamples
-    counts_images: bool = False
+    def __init__(self, federation: Federation) -> None:
+        self.federation = federation
+        self.classes = federation.base.classes
+        evaluator = federation.evaluator
+        self.samples = evaluator.samples
+        self.patients = np.unique(self.samples.patients, return_inverse=True)[1]
+        merged = federation.release(federation.vectors()).start_weights
+        self.base_features, self.merged_features = (
+            evaluator.outputs(weights, evaluator.test).features.numpy()
+            for weights in (federation.base.path / BASE_WEIGHTS_FILE, merged)
+        )
+        with federation.base.open_weights(merged) as file:
+            self.shared_head = LinearHead.read(file, federation.base)
 
-    @classmethod
-    def load(cls, data: Path, size: int, simulation: Path | None) -> Features:
-        images = ImageDataset.read(data, ManifestOptions(subgroup_columns=["hospital"]))
-        classes = images.observed_classes
-        cache = simulation / "work/screening.npy" if simulation else data / f"features-{size}px.npy"
-        if not cache.is_file():
-            np.save(cache, compute_features(replace(images, classes=classes), size, simulation))
-        values = np.load(cache)
-        labels = encode_labels([record.labels for record in images], classes)
-        rows = [(image.group or str(image.path), image.subgroups.get("hospital", ""), image.split) for image in images]
-        patients, hospitals, splits = np.array(rows).T
-        is_test = splits == "test"
-        strata = [name or "unknown" for name in hospitals[is_test].tolist()]  # or they would not be ranked
-        test = StratifiedSamples(labels[is_test], patients[is_test].tolist(), strata)
-        return cls(classes, values, labels, patients, np.where(splits == "train", hospitals, ""), values[is_test], test)
+    def logits(self, vector: Path) -> FloatArray:
+        """Score the test images with the base model plus a vector."""
+        with tempfile.TemporaryDirectory() as folder:
+            merge_vector_files(self.federation.base, [MergeInput(vector)], "mean", {}, Path(folder, "weights"))
+            return self.federation.evaluator.test_logits(Path(folder, "weights"))
 
+    def draws(self, count: int) -> Iterator[tuple[str, NDArray[np.int64]]]:
+        """Yield the name of a row, and the indices of a reference set."""
+        random = np.random.default_rng(0)
+        hospitals = [np.flatnonzero(self.samples.is_at(name)) for name in self.samples.hospital_names]
+        for size in REFERENCE_IMAGES:
+            large = [indices for indices in hospitals if size < len(indices) < len(self.patients)]
+            for number in range(count):
+                yield f"{size} images of all hospitals", random.permutation(len(self.patients))[:size]
+                if large:
+                    yield f"{size} images of one", random.permutation(large[number % len(large)])[:size]
 
-def compute_features(images: ImageDataset, size: int, simulation: Path | None) -> FloatArray:
-    if simulation:
-        base = BaseModelFolder.load(simulation / "work/base")
-        pixels = images.decode(base.input, max_corrupt=0).images
-        return read_release_features(simulation / "release" / MODEL_FILE, base, pixels.numpy())
-    with tempfile.TemporaryDirectory() as folder:
-        base = create_base(Path(folder, "base"), classes=images.classes, architecture="dinov2_small", size=size)
-        return run_inference(build_model(base), base, images.decode(base.input, max_corrupt=0).images).features.numpy()
+    def swap_test(self, drawn: NDArray[np.int64], hospital: str) -> SwapTest | None:
+        no_pixels = np.empty((len(drawn), 0), dtype=np.uint8)
+        reference = ReferenceImages(no_pixels, self.samples.labels[drawn], drawn < 0, patients=self.patients[drawn])
+        return SwapTest.plan(reference, self.classes, self.federation.hospitals[hospital].class_counts)
 
-
-class Draw:
-    """A reference set, and the honest statistics of a consortium."""
-
-    def __init__(self, data: Features, source: str, random: np.random.Generator) -> None:
-        self.data = data
-        names = sorted(set(data.hospitals.tolist()) - {""})
-        large = [name for name in names if (data.hospitals == name).sum() >= 2 * REFERENCE_IMAGES]
-        donors = names if source == SOURCES[0] else [random.choice(large)]
-        chosen = random.permutation(np.flatnonzero(np.isin(data.hospitals, donors)))[:REFERENCE_IMAGES]
-        full = ReferenceSplit(data.values[chosen], data.labels[chosen], np.zeros(0, dtype=np.int64), data.classes)
-        is_held_out = np.arange(len(chosen)) < HELD_OUT_FRACTION * len(chosen)
-        reference = ReferenceSet(full, full.subset(~is_held_out), full.subset(is_held_out))
-        zeros = np.zeros((len(data.classes), data.values.shape[1]), dtype=np.float32)
-        recipe = full_fine_tuning_recipe(any_orientation=False)
-        self.model = MergedModel(LinearHead(zeros, zeros[:, 0], data.classes), reference, recipe)
-        self.provisional, self.report = self.model.fit_provisional_head()
-
-        members = sorted(random.permutation(names)[: random.integers(2, len(names) + 1)].tolist())
-        is_free = ~np.isin(data.patients, data.patients[chosen])
-        masks = {name: is_free & (data.hospitals == name) for name in members}
-        self.projection = self.model.choose_projection(self.provisional, [], [mask.sum() for mask in masks.values()])
-        self.statistics = {name: self._statistics(mask) for name, mask in masks.items()}
-
-    def _statistics(self, mask: NDArray[np.bool_]) -> FeatureStatistics:
-        classes = len(self.data.classes)
-        labels = mask_rare_classes(self.data.labels[mask], classes, MIN_CLASS_PATIENTS)
-        patients = self.data.patients[mask][labels >= 0]
-        size = len(patients if self.data.counts_images else set(patients))
-        projection = self.projection[: allowed_dimensions(len(patients), patients=size)]
-        return compute_feature_statistics(self.data.values[mask] @ projection.T, labels, classes)
-
-    def excluded(self, statistics: Statistics, rule: StatisticsRule) -> set[str]:
-        return set(replace(self.model, rule=rule).screen(self.provisional, self.projection, statistics))
-
-    def unscreened_auroc(self, statistics: Statistics) -> float:
-        head = self.model.fit_final_head(self.provisional, self.report, self.projection, statistics).head
-        return self.data.test.auroc(head.logits(self.data.test_values))
-
-    def harmful_swaps(self) -> Iterator[tuple[str, Statistics]]:
-        """Yield the hospital of each harmful swap, and all statistics with it."""
-        honest_auroc = self.unscreened_auroc(self.statistics)
-        for name, honest in self.statistics.items():
-            for first, second in combinations(np.flatnonzero(honest.counts), 2):
-                order = np.arange(len(honest.counts))
-                order[[first, second]] = second, first
-                swapped = {
-                    **self.statistics,
-                    name: replace(honest, counts=honest.counts[order], sums=honest.sums[order]),
-                }
-                if honest_auroc - self.unscreened_auroc(swapped) > HARMFUL_LOSS:
-                    yield name, swapped
+    def is_merge_suspected(self, drawn: NDArray[np.int64]) -> bool:
+        held_out, train = np.split(drawn, [round(HELD_OUT_FRACTION * len(drawn))])
+        labels = self.samples.labels
+        base_head = fit_shared_head(self.classes, self.base_features[train], labels[train], (), seed=0)
+        adapted = self.shared_head.fit(self.merged_features[train], labels[train], (), penalty=ADAPTATION_PENALTY)
+        baseline = evaluate_logits(labels[held_out], base_head.logits(self.base_features[held_out]))
+        results = evaluate_logits(labels[held_out], adapted.logits(self.merged_features[held_out]))
+        return is_significantly_worse(results, balanced_accuracy(baseline.confusion))
 
 
-def measure(data: Features, source: str, draws: int, seed: int) -> dict[StatisticsRule, list[str]]:
-    """Return, by rule, the rates of excluded hospitals: honest ones, those that swap, and the others beside these."""
-    random = np.random.default_rng(seed)
-    outcomes = {rule: (list[bool](), list[bool](), list[bool]()) for rule in StatisticsRule}
-    with progress(f"reference sets from {source}") as on_progress:
-        for number in range(draws):
-            draw = Draw(data, source, random)
-            swaps = [*draw.harmful_swaps()]
-            for rule, (honest, caught, blamed) in outcomes.items():
-                excluded = draw.excluded(draw.statistics, rule)
-                honest.extend(name in excluded for name in draw.statistics)
-                for culprit, statistics in swaps:
-                    excluded = draw.excluded(statistics, rule)
-                    caught.append(culprit in excluded)
-                    blamed.extend(name in excluded for name in statistics if name != culprit)
-            on_progress(number + 1, draws)
-    return {rule: [*map(format_rate, columns)] for rule, columns in outcomes.items()}
+def swap_order(num_classes: int, pair: Sequence[int]) -> NDArray[np.int64]:
+    order = np.arange(num_classes)
+    order[[*pair]] = pair[::-1]
+    return order
+
+
+def commonest_swap(federation: Federation, hospital: str) -> NDArray[np.int64]:
+    counts = federation.hospitals[hospital].class_counts
+    return swap_order(len(counts), np.argsort(counts)[-2:].tolist())
+
+
+def print_error_rates(pool: Pool, draws: int) -> None:
+    federation = pool.federation
+    logits = {name: pool.logits(vector) for name, vector in federation.vectors().items()}
+    outcomes = defaultdict[str, list[list[bool]]](lambda: [[] for _ in COLUMNS])
+    for row, drawn in pool.draws(draws):
+        honest, commonest, judged, suspected = outcomes[row]
+        suspected.append(pool.is_merge_suspected(drawn))
+        for name, scores in logits.items():
+            test = pool.swap_test(drawn, name)
+            honest.append(bool(test and test.judge(scores[drawn])))
+            commonest.append(bool(test and test.judge(scores[drawn][:, commonest_swap(federation, name)])))
+            if test:
+                orders = (swap_order(len(pool.classes), pair) for pair in test.pairs)
+                judged.extend(bool(test.judge(scores[drawn][:, order])) for order in orders)
+    print_table("Reference sets", COLUMNS, {row: [*map(format_rate, cells)] for row, cells in outcomes.items()})
+
+
+def print_real_swap(pool: Pool, name: str, draws: int) -> None:
+    federation = pool.federation
+    hospital = federation.hospitals[name]
+    order = commonest_swap(federation, name)
+    mislabelled = replace(hospital.train, labels=torch.from_numpy(order)[hospital.train.labels])
+    swapped = replace(
+        federation, folder=federation.folder / "swapped", hospitals={name: replace(hospital, train=mislabelled)}
+    )
+    candidates = (pool.logits(swapped.train(name)), pool.logits(federation.train(name))[:, order])
+    outcomes = defaultdict[str, list[list[bool]]](lambda: [[], []])
+    for row, drawn in pool.draws(draws):
+        test = pool.swap_test(drawn, name)
+        for caught, logits in zip(outcomes[row], candidates, strict=True):
+            caught.append(bool(test and test.judge(logits[drawn])))
+    rows = {row: [*map(format_rate, cells)] for row, cells in outcomes.items()}
+    print_table(f"The commonest pair of {name} is caught", ("Trained", "Imitated"), rows)
 
 
 def format_rate(outcomes: list[bool]) -> str:
@@ -168,22 +140,14 @@ def format_rate(outcomes: list[bool]) -> str:
 
 
 def main() -> None:
-    parser = create_parser(__doc__)
-    parser.add_argument("data", type=Path, help="a data set's folder")
-    parser.add_argument("--simulation", type=Path, help="the output of `simulate` on it")
-    parser.add_argument("--size", type=int, default=70)
+    parser = create_simulation_parser(__doc__)
     parser.add_argument("--draws", type=int, default=100)
-    parser.add_argument("--seed", type=int, default=1, help="the rule was chosen with 0")
-    parser.add_argument("--count-images", action="store_true", help="limit the dimensions by images, not by patients")
+    parser.add_argument("--train", metavar="HOSPITAL")
     arguments = parser.parse_args()
-    data = Features.load(arguments.data, arguments.size, arguments.simulation)
-    data = replace(data, counts_images=arguments.count_images)
-    rows = {
-        f"Reference from {source}, {rule.name.lower()}": cells
-        for source in SOURCES
-        for rule, cells in measure(data, source, arguments.draws, arguments.seed).items()
-    }
-    print_table(arguments.data.name, ["Honest excluded", "Harmful swaps caught", "Others excluded then"], rows)
+    pool = Pool(open_simulation(arguments.data, arguments.simulation))
+    print_error_rates(pool, arguments.draws)
+    if arguments.train:
+        print_real_swap(pool, arguments.train, arguments.draws)
 
 
 if __name__ == "__main__":

@@ -4,7 +4,7 @@ Noise hides the direction of a vector's matrices, so a vector is judged mostly o
 dimension, which are the biases and the normalisation layers. They get neither noise nor weight decay. A vector's *size*
 is their root mean square, in units of the recipe's learning rate. One AdamW step gives about 0.6.
 
-`python -m bench.safeguards.screening` measures the limits on real vectors.
+`python -m bench.safeguards.guards` measures the limits on real vectors.
 
 Tests: tests/datavector/merge/test_outliers.py.
 """
