@@ -1,4 +1,4 @@
-"""The merge job: the release that it builds from vectors and feature statistics, its exit codes and its errors."""
+"""The merge job: the release that it builds from vectors, its screening, its exit codes and its errors."""
 
 from __future__ import annotations
 
@@ -7,44 +7,29 @@ import re
 import subprocess
 import sys
 from collections.abc import Callable
-from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
 import pytest
 
 from aggregator.control.job_runner import EXIT_TRANSIENT
-from aggregator.control.planning.policy_state import PolicyState
+from aggregator.control.planning.merges import new_version
 from aggregator.job import build_version, main
-from aggregator.pipeline.head_refit import fit_head
-from aggregator.resources.common import utc_now
-from aggregator.resources.version import ModelVersion, Phase
+from aggregator.resources.vector import DataVector, Training
+from aggregator.resources.version import ModelVersion
 from aggregator.store.files import Store
-from datavector.artifacts.base_model import (
-    BASE_GRAPH_FILE,
-    REFERENCE_ACTIVATIONS_FILE,
-    BaseModelFolder,
-    Input,
-    is_batchnorm_statistic,
-    save_base,
-)
-from datavector.artifacts.reference_images import save_reference
-from datavector.artifacts.safetensors_io import TensorFile
-from datavector.artifacts.training_recipe import CNN_RECIPE
+from datavector.artifacts.base_model import BASE_GRAPH_FILE, BaseModelFolder
 from datavector.artifacts.vector import open_vector
-from datavector.backbones.factory import build_model
-from datavector.base_creation.trace_base_model import write_graph
-from datavector.evaluation.classification import accuracy
 from datavector.inference.predict import Model
-from datavector.release.graph.onnx_graph import extract_features
 from datavector.release.lineage import read_description
 from datavector.release.verify import verify_release
 from datavector.utils.fs import sha256_file
-from tests.aggregator.images import evaluate_locally, reference, simulate_evaluations, synthetic_images
+from tests.aggregator.images import reference, synthetic_images, with_shared_head
 from tests.aggregator.samples import policy
+from tests.datavector.artifacts.retired import retire
+from tests.datavector.merge.helpers import read_tensors
 from tests.datavector.release.samples import release_multilabel
-from tests.datavector.training.dinov2 import register_tiny_dinov2, small_base
-from tests.peers.serving import make_base
+from tests.peers.serving import make_base, write_graph
 
 HOSPITALS = ("north", "south", "east")
 HEAD = {"head.weight", "head.bias"}
@@ -55,9 +40,7 @@ Prepare = Callable[..., ModelVersion]
 @pytest.fixture(scope="session")
 def reference_base(tmp_path_factory: pytest.TempPathFactory) -> BaseModelFolder:
     """A base model with a reference set, whose images are darker than the hospitals'."""
-    return make_base(
-        tmp_path_factory.mktemp("taught"), name="taught", reference=reference(shift=-30), recipe=CNN_RECIPE
-    )
+    return with_shared_head(make_base(tmp_path_factory.mktemp("taught"), reference=reference(shift=-30)))
 
 
 @pytest.fixture
@@ -65,34 +48,31 @@ def store(tmp_path: Path) -> Store:
     return Store(tmp_path / "store")
 
 
+def write_version(
+    store: Store, base: BaseModelFolder, *vectors: DataVector, start: ModelVersion | None = None
+) -> ModelVersion:
+    store.import_base(base.path)
+    version = new_version(policy(base=base.digest, method="scaled-sum", together=1), base, vectors, start)
+    store.write_version(version.name, version.dump())
+    return version
+
+
 @pytest.fixture
 def prepare(deliver) -> Prepare:
-    """Return a function that stores hospitals' vectors, and the version built from them and any stored statistics.
-
-    Usage: `prepare(store, base, "north", "south")`.
-    """
-
-    def write(
-        store: Store, base: BaseModelFolder, *hospitals: str, method: str = "scaled-sum", far: str = ""
-    ) -> ModelVersion:
-        store.import_base(base.path)
-        vectors = tuple(deliver(store, base, name, far=1e9 * (name == far)) for name in hospitals or HOSPITALS)
-        feature_statistics = {
-            backbone: store.feature_statistics(backbone) for backbone in store.backbones_with_statistics()
-        }
-        state = PolicyState(
-            policy(base=base.digest, method=method, together=1), base, vectors, feature_statistics=feature_statistics
-        )
-        version = state.desired_version
-        store.write_version(version.name, version.dump())
-        return version
-
-    return write
+    """Return a function that stores hospitals' vectors, and their version: `prepare(store, base, "north", "south")`."""
+    return lambda store, base, *names: write_version(
+        store, base, *(deliver(store, base, name) for name in names or HOSPITALS)
+    )
 
 
-def read_tensors(store: Store, base: BaseModelFolder, version: ModelVersion) -> dict[str, np.ndarray]:
-    with TensorFile(store.weights(version.name), base.layout) as file:
-        return {spec.name: file.read(spec.name) for spec in base.layout.tensors}
+def with_spec(vector: DataVector, **fields: object) -> DataVector:
+    return vector.model_copy(update={"spec": vector.spec.model_copy(update=fields)})
+
+
+def swapped_head(base: BaseModelFolder) -> dict[str, np.ndarray]:
+    """Return the head that training on swapped labels would reach."""
+    with base.open() as file:
+        return {name: file.read(name)[::-1] for name in HEAD}
 
 
 # --- From vectors to a release --------------------------------------------------------------------------------
@@ -126,89 +106,110 @@ def test_release_has_ood_output_only_with_reference_set(store, prepare, referenc
     assert [output.name for output in outputs] == ["logits", "probabilities"], "there is no reference set"
 
 
-def test_backbone_is_scaled_sum_and_batchnorm_statistics_are_pooled(store, prepare, reference_base):
+def test_only_the_release_has_the_adapted_head(store, prepare, reference_base):
     version = prepare(store, reference_base)
     build_version(store, version.name)
-    actual = read_tensors(store, reference_base, version)
-    local_models = []
-    with reference_base.open() as pretrained:
-        before = {spec.name: pretrained.read(spec.name).astype("f8") for spec in reference_base.layout.tensors}
-    for entry in version.spec.inputs:
-        with open_vector(store.blob(entry.hospital, entry.digest), reference_base) as vector:
-            local_models.append({name: values + vector.read(name) for name, values in before.items()})
-    for name, values in before.items():
-        if not is_batchnorm_statistic(name) and name not in HEAD:
-            expected = values + sum(local[name] - values for local in local_models) / np.sqrt(3)
-            np.testing.assert_allclose(actual[name], expected, atol=1e-6)
-    means = np.stack([local["bn0.running_mean"] for local in local_models])
-    variances = np.stack([local["bn0.running_var"] for local in local_models])
-    np.testing.assert_allclose(actual["bn0.running_mean"], means.mean(axis=0), rtol=1e-6)
-    np.testing.assert_allclose(actual["bn0.running_var"], variances.mean(axis=0) + means.var(axis=0), rtol=1e-6)
+    layout = reference_base.trainable_layout
+    start, released = (read_tensors(path(version.name), layout) for path in (store.start_weights, store.weights))
+    assert {name for name in start if not np.array_equal(start[name], released[name])} == HEAD
+    for name, values in start.items():
+        deltas = []
+        for entry in version.spec.inputs:
+            with open_vector(store.blob(entry.hospital, entry.digest), reference_base) as vector:
+                deltas.append(vector.read(name))
+        with reference_base.open() as pretrained:
+            expected = pretrained.read(name) + sum(deltas) / (3 if name in HEAD else np.sqrt(3))
+        np.testing.assert_allclose(values, expected, atol=1e-6)
 
 
-def test_multilabel_release_records_label_counts_per_hospital(store, deliver, tmp_path):
+def test_retrained_vectors_are_added_to_the_weights_with_the_shared_head(store, prepare, deliver, reference_base):
+    first = prepare(store, reference_base, "north")
+    build_version(store, first.name)
+    retrained = with_spec(deliver(store, reference_base, "north", sequence=2), start=first.name, generation=1)
+    second = write_version(store, reference_base, retrained, start=first)
+    assert build_version(store, second.name)["outliers"] == {}
+    layout = reference_base.trainable_layout
+    before, after = (read_tensors(store.start_weights(version.name), layout) for version in (first, second))
+    with open_vector(store.blob("north", retrained.spec.artifact.digest), reference_base) as vector:
+        np.testing.assert_allclose(after["head.weight"], before["head.weight"] + vector.read("head.weight"), atol=1e-6)
+
+
+def test_release_records_what_each_hospital_announced(store, deliver, tmp_path):
     base = BaseModelFolder.load(release_multilabel(tmp_path, {}).with_name("base"))
-    class_counts = {"north": (60, 40, 0, 0), "south": (0, 0, 60, 20)}
-    store.import_base(base.path)
-    sent = {name: deliver(store, base, name) for name in class_counts}
-    vectors = tuple(
-        vector.model_copy(update={"spec": vector.spec.model_copy(update={"class_counts": class_counts[name]})})
-        for name, vector in sent.items()
-    )
-    version = PolicyState(policy(base=base.digest), base, vectors).desired_version
-    store.write_version(version.name, version.dump())
+    training = Training(epochs=3, steps=21, learning_rate=2e-5, noise=0.08)
+    north = with_spec(deliver(store, base, "north"), class_counts=(60, 40, 0, 0), training=training)
+    south = with_spec(deliver(store, base, "south"), class_counts=(0, 0, 60, 20), training=None)
+    version = write_version(store, base, north, south)
     build_version(store, version.name)
-    assert verify_release(release := store.release(version.name)).ok
-    assert read_description(release)["trainingCounts"] == {"north": [[60, 40], [0, 0]], "south": [[0, 0], [60, 20]]}
+    assert verify_release(store.release(version.name)).ok
+    description = read_description(store.release(version.name))
+    assert description["trainingCounts"] == {"north": [[60, 40], [0, 0]], "south": [[0, 0], [60, 20]]}
+    assert {entry["hospital"]: entry.get("training") for entry in description["inputs"]} == {
+        "north": {"epochs": 3, "steps": 21, "learningRate": 2e-5, "noise": 0.08},
+        "south": None,
+    }
 
 
-def test_frozen_layer_activations_of_reference_set_are_computed_once(store, prepare, monkeypatch, tmp_path):
-    register_tiny_dinov2(monkeypatch)
-    base = small_base(tmp_path / "base", tuple("abcde"), blocks=2)
-    reference_set = reference()  # three classes lack images
-    base = base.with_weights(tmp_path / "taught", {}, reference_summary={"images": {"a": 32, "b": 32}})
-    larger = replace(reference_set, images=reference_set.images.repeat(6, axis=1).repeat(6, axis=2)[:, :42, :42])
-    save_reference(base.path, larger)
-    write_graph(base, build_model(base))
-    first = prepare(store, base, "north", "south", method="mean")
-    report = build_version(store, first.name)
-    assert verify_release(store.release(first.name)).ok
-    assert report["head"]["kind"] == "site"
-    assert store.weights(first.name).stat().st_size == base.trainable_layout.size < base.layout.size
-    cache = store.base(base.digest).path / REFERENCE_ACTIVATIONS_FILE
-    features = [extract_features(base, store.weights(first.name), inputs) for inputs in (larger.images, np.load(cache))]
-    np.testing.assert_allclose(*features, atol=0.01)
-    monkeypatch.setattr("aggregator.pipeline.reference_set.embed", pytest.fail)
-    build_version(store, prepare(store, base, "north", "east", method="mean").name)
+def test_merged_head_is_released_without_reference_set(store, prepare, small_base):
+    version = prepare(store, small_base)
+    report = build_version(store, version.name)
+    assert verify_release(store.release(version.name)).ok
+    assert (report["head"]["kind"], report["evaluation"]["site"]) == ("merged", None)
+    assert store.weights(version.name).read_bytes() == store.start_weights(version.name).read_bytes()
 
 
-def test_vector_with_extreme_batchnorm_statistics_is_reported_as_outlier(store, prepare, reference_base):
-    report = build_version(store, prepare(store, reference_base, "north", "south", "east", far="east").name)
-    ((name, reason),) = report["outliers"].items()
-    assert name.startswith("east-")
-    assert "BatchNorm statistics is" in reason
+def test_release_bytes_are_independent_of_input_order(tmp_path, prepare, reference_base):
+    models = []
+    for number, order in enumerate((HOSPITALS, HOSPITALS[::-1])):
+        store = Store(tmp_path / str(number))
+        build_version(store, name := prepare(store, reference_base, *order).name)
+        models.append((name, (store.release(name) / "1/model.onnx").read_bytes()))
+    assert models[0] == models[1]
+
+
+# --- Screening ------------------------------------------------------------------------------------------------
+
+
+def test_outsized_vector_is_reported_although_the_release_fails(store, deliver, reference_base):
+    honest = [deliver(store, reference_base, name) for name in ("north", "south")]
+    outsized = deliver(store, reference_base, "east", tuned={"mix.bias": np.full(8, -1e9, np.float32)})
+    report = build_version(store, write_version(store, reference_base, *honest, outsized).name)
+    assert report["outliers"].keys() == {outsized.name}
+    assert "times the median of 3 vectors" in report["outliers"][outsized.name]
     assert "failure" in report
 
 
-@pytest.mark.parametrize(("others", "generation"), [(("north",), 0), (("north", "south"), 1)])
+def test_first_vector_with_swapped_labels_is_reported_with_its_pair(store, deliver, reference_base):
+    north = deliver(store, reference_base, "north")
+    south = deliver(store, reference_base, "south", tuned=swapped_head(reference_base))
+    version = write_version(store, reference_base, north, south)
+    outliers = build_version(store, version.name)["outliers"]
+    assert outliers.keys() == {south.name}
+    assert "labels 'a' and 'b' seem swapped" in outliers[south.name]
+    assert not list(store.version(version.name).glob("trial*"))
+
+
+def test_vector_that_has_been_released_is_not_tested_for_swaps_again(store, deliver, reference_base):
+    accepted = deliver(store, reference_base, "south", tuned=swapped_head(reference_base))
+    first = write_version(store, reference_base, accepted)
+    store.record_release(first.spec.backbone_id, first.added_vectors)
+    second = write_version(store, reference_base, accepted, deliver(store, reference_base, "north"))
+    assert build_version(store, second.name)["outliers"] == {}
+
+
+@pytest.mark.parametrize("generation", [0, 1])
 def test_vector_that_degrades_previous_model_is_reported_as_outlier(
-    store, prepare, deliver, reference_base, others, generation
+    store, prepare, deliver, reference_base, generation
 ):
-    """South joins the other hospitals' model, or retrains from a model that contains it."""
-    first = prepare(store, reference_base, *others)
+    """South joins north's model, or retrains from it."""
+    first = prepare(store, reference_base, "north")
     build_version(store, first.name)
     store.record_release(first.spec.backbone_id, first.added_vectors)
-    existing = [deliver(store, reference_base, name) for name in others]
-    harmful = deliver(store, reference_base, "south", sequence=2, far=1e9)
+    harmful = deliver(store, reference_base, "south", tuned={"mix.bias": np.full(8, -1e3, np.float32)})
     if generation:
-        retrained = {"start": first.name, "generation": 1}
-        harmful = harmful.model_copy(update={"spec": harmful.spec.model_copy(update=retrained)})
-    ready = first.with_phase(Phase.READY, now=utc_now(), ready_at=utc_now())
-    base = replace(reference_base, trained=("blocks",))
-    merge_policy = policy(base=base.digest, method=first.spec.method.name, together=1)
-    second = PolicyState(merge_policy, base, (*existing, harmful), (ready,)).desired_version
-    assert (second.spec.generation, harmful.name in second.added_vectors) == (generation, True)
-    store.write_version(second.name, second.dump())
+        second = write_version(store, reference_base, with_spec(harmful, start=first.name, generation=1), start=first)
+    else:
+        second = write_version(store, reference_base, deliver(store, reference_base, "north"), harmful)
     ((name, reason),) = build_version(store, second.name)["outliers"].items()
     assert name == harmful.name
     assert re.fullmatch(
@@ -218,82 +219,7 @@ def test_vector_that_degrades_previous_model_is_reported_as_outlier(
     assert not list(store.version(second.name).glob("trial*"))
 
 
-def test_merged_head_is_released_without_reference_set(store, prepare, small_base):
-    version = prepare(store, small_base)
-    report = build_version(store, version.name)
-    assert verify_release(store.release(version.name)).ok
-    assert (report["head"]["kind"], report["evaluation"]["site"]) == ("merged", None)
-    assert report["head"]["note"] == "the aggregator has no reference set with at least two classes"
-
-
-@pytest.mark.parametrize("base", ["reference_base", "small_base"])
-def test_feature_statistics_change_only_the_head_and_improve_accuracy(store, prepare, base, request):
-    base = request.getfixturevalue(base)
-    first = prepare(store, base)
-    build_version(store, first.name)
-    simulate_evaluations(store, base, first, "north", "south")
-    second = prepare(store, base)
-    report = build_version(store, second.name)
-    weights = report["head"].pop("hospitals")
-    assert weights["north"] == weights["south"] <= 0.5
-    assert report["head"] == {"kind": "hospitals", "images": 200, "note": ""}
-    before, after = (read_tensors(store, base, version) for version in (first, second))
-    assert {name for name in before if not np.array_equal(before[name], after[name])} == HEAD
-    images, labels = synthetic_images(200, 99)
-
-    def accuracy_of(version: ModelVersion) -> float:
-        results, _ = evaluate_locally(
-            base, store.weights(version.name), store.load_projection(version.spec.backbone_id), images, labels
-        )
-        return accuracy(results.confusion)
-
-    assert accuracy_of(second) > max(accuracy_of(first), 0.7)
-
-
-def test_statistics_with_swapped_labels_are_excluded_with_note(store, prepare, reference_base):
-    first = prepare(store, reference_base)
-    build_version(store, first.name)
-    simulate_evaluations(store, reference_base, first, *HOSPITALS, liar="south")
-    report = build_version(store, prepare(store, reference_base).name)
-    assert set(report["head"]["hospitals"]) == {"east", "north"}
-    note = r"the feature statistics of south are excluded: its images of \w+ look like the reference images of \w+"
-    assert re.fullmatch(note, report["head"]["note"])
-
-
-def test_single_class_statistics_leave_head_unchanged(store, prepare, small_base):
-    first = prepare(store, small_base)
-    build_version(store, first.name)
-    simulate_evaluations(store, small_base, first, "north", "south", classes=1)
-    second = prepare(store, small_base)
-    assert build_version(store, second.name)["head"]["note"] == "the hospitals' feature statistics cover only one class"
-    assert store.weights(second.name).read_bytes() == store.weights(first.name).read_bytes()
-
-
-def test_model_without_linear_head_is_not_refitted(tmp_path):
-    base = save_base(
-        tmp_path, name="headless", architecture="handmade", classes=("a", "b"), input=Input(8, (0.5,) * 3, (0.5,) * 3),
-        head_seed=0, pretrained="", tensors={"last.weight": np.ones((2, 5), dtype=np.float32)}, recipe=CNN_RECIPE,
-    )  # fmt: skip
-    refit = fit_head(base, tmp_path / "weights", [], [], {})
-    assert (refit.head, refit.report.kind, refit.held_out_results) == ({}, "merged", None)
-    assert len(refit.projection) == 0
-
-
-def test_release_bytes_are_independent_of_input_order(tmp_path, prepare, reference_base):
-    results = []
-    for number, order in enumerate((HOSPITALS, HOSPITALS[::-1])):
-        store = Store(tmp_path / str(number))
-        build_version(store, (first := prepare(store, reference_base, *order)).name)
-        simulate_evaluations(store, reference_base, first, *HOSPITALS)
-        for name in order:  # as if they had been uploaded in this order
-            store.save_feature_statistics(
-                first.spec.backbone_id, name, store.load_feature_statistics(first.spec.backbone_id, name)
-            )
-        build_version(store, (second := prepare(store, reference_base, *order)).name)
-        models = [(store.release(version.name) / "1/model.onnx").read_bytes() for version in (first, second)]
-        results.append((first.name, second.name, models))
-    assert results[0] == results[1]
-    assert results[0][2][0] != results[0][2][1]
+# --- Running it again -----------------------------------------------------------------------------------------
 
 
 def test_killed_job_rerun_gives_same_weights_and_cleans_up(store, prepare, small_base):
@@ -364,10 +290,16 @@ def test_unknown_merge_method_exits_2_and_suggests_valid_one(store, prepare, run
     assert "Traceback" not in stderr
 
 
-def test_missing_graph_without_torch_is_transient_and_names_the_command(
-    store, prepare, run_job, small_base, monkeypatch
-):
-    monkeypatch.setitem(sys.modules, "torch", None)
+def test_nothing_is_merged_for_a_retired_base_model(store, deliver, run_job, tmp_path):
+    base = retire(make_base(tmp_path / "old"))
+    write_graph(base)
+    version = write_version(store, base, deliver(store, base, "north"))
+    code, stderr = run_job(version)
+    assert (code, "datavector base upgrade" in stderr) == (1, True)
+    assert not store.start_weights(version.name).exists()
+
+
+def test_missing_graph_is_transient_and_names_the_command(store, prepare, run_job, small_base):
     version = prepare(store, small_base)
     base = store.base(small_base.digest)
     (base.path / BASE_GRAPH_FILE).unlink()

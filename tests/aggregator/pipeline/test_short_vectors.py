@@ -8,8 +8,6 @@ import pytest
 from agent.transport.upload import upload
 from aggregator.resources.version import newest_ready
 from datavector.artifacts.vector import write_vector
-from datavector.merge import MergeInput
-from datavector.merge.short_vectors import measure_vectors
 from datavector.pki.authority import issue_hospital
 from tests.peers.serving import announce
 
@@ -25,11 +23,11 @@ def write(small_base, tmp_path):
         step = np.float32(size * small_base.recipe.learning_rate)
         with small_base.open() as start:
             weights = {
-                spec.name: np.float32(1 - decay) * start.read(spec.name)
+                spec.name: np.float32(1 - decay * (len(spec.shape) > 1)) * start.read(spec.name)
                 + step * rng.standard_normal(spec.shape, np.float32)
                 for spec in small_base.trainable_layout.tensors
             }
-        write_vector(tmp_path / name, small_base, weights)
+        write_vector(tmp_path / name, small_base, weights, name.encode())
         return tmp_path / name
 
     return write
@@ -51,12 +49,6 @@ def send(receiver, connect, small_base, write, authority):
         return set(newest.hospitals if newest else ()), quarantined
 
     return send
-
-
-@pytest.mark.parametrize("size", [0, 0.5, DEFAULT_SIZE])
-def test_update_size_ignores_weight_decay(small_base, write, size):
-    _, (measured,) = measure_vectors(small_base, [MergeInput(write("north", size, decay=0.01))])
-    assert measured == pytest.approx(size, rel=0.1, abs=0.002)
 
 
 @pytest.mark.parametrize(("size", "decay"), [(0, 1e-4), (0, 0.05), (0.001, 0), (0.5, 0)])
