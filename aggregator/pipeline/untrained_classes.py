@@ -49,7 +49,7 @@ def suppress(head: LinearHead, untrained: Sequence[str]) -> LinearHead:
     if not untrained:
         return head
     is_untrained = np.isin(head.classes.output_names, untrained)
-    rows = np.column_stack(head.to_network())  # the bias is the last column
+    rows = np.column_stack([head.weight, head.bias])  # the bias is the last column
     offset = np.append(np.zeros(rows.shape[1] - 1), LOGIT_OFFSET)
     if head.classes.is_multilabel:
         absent = rows[0::2]
@@ -59,4 +59,4 @@ def suppress(head: LinearHead, untrained: Sequence[str]) -> LinearHead:
     else:  # a convex combination of the trained logits never exceeds the highest of them
         trained = rows[~is_untrained]
         rows[is_untrained] = (1 - COPY_SCALE) * trained.mean(axis=0) + COPY_SCALE * trained[0] + offset
-    return LinearHead.from_network(rows[:, :-1].astype(FLOAT), rows[:, -1].astype(FLOAT), head.classes)
+    return LinearHead(rows[:, :-1].astype(FLOAT), rows[:, -1].astype(FLOAT), head.classes)

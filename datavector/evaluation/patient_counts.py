@@ -21,7 +21,7 @@ from datavector.evaluation.classification import Confusion, cap_sample_counts, c
 from datavector.evaluation.patient_ids import PatientIds
 from datavector.evaluation.roc import ScoreHistograms, StratifiedScores, score_histograms
 from datavector.evaluation.score_noise import ScoreNoise
-from datavector.labels import UNKNOWN, Classes, Labels, competing_classes, count_images, drop_labels, known_labels
+from datavector.labels import UNKNOWN, Classes, Labels, competing_classes, count_images, known_labels
 
 MAX_SUBGROUPS = 16  # subgroups that a hospital may report
 # `capped_total` never scales a hospital down below this many patients. Otherwise a tiny second hospital would shrink a
@@ -188,54 +188,6 @@ class PatientIndex:
         sums = np.zeros((len(self.labels), values.shape[1]))
         np.add.at(sums, self.entry_indices, values[self.images])
         return sums / np.bincount(self.entry_indices, minlength=len(self.labels))[:, None]
-
-
-def drop_revealing_labels(
-    labels: Labels, patients: Sequence[str], is_reportable: NDArray[np.bool_], min_patients: int
-) -> tuple[NDArray[np.bool_], Labels]:
-    """Drop labels until the per-class feature sums reveal no single patient.
-
-    Hospitals upload the sum of their images' features for each class, from which the aggregator fits the classifier
-    head. Every sum must cover a minimum number of patients, k. A multi-label image is in several sums: if one finding
-    is labelled for 21 patients and another for 20 of them, the difference of the sums is the last patient's features.
-    So patients are also dropped if they make up more than 1/k of any linear combination of sums. A patient's fraction
-    is measured by the squared coefficients of the images in the combination. It is at most the sum of the leverages of
-    that patient's images (the diagonal of the hat matrix of the class memberships).
-
-    Args:
-        patients: the patient ID of each image, "" if unknown.
-        is_reportable: a mask of the classes that may be summed.
-        min_patients: k.
-    Returns:
-        A mask of the images that still have a label, and the remaining labels of those images.
-    """
-    index_by_patient = dict[object, int]()
-    labels = labels.copy()
-    patient_indices = np.array(
-        [
-            index_by_patient.setdefault(name or position, len(index_by_patient))
-            for position, name in enumerate(patients)
-        ],
-        dtype=np.int64,
-    )
-    while True:
-        is_labelled, remaining = drop_labels(
-            labels,
-            is_reportable
-            & PatientIndex.from_labels(labels, patients).reportable_classes(len(is_reportable), min_patients),
-        )
-        if labels.ndim == 1:
-            return is_labelled, remaining
-        images, truth = known_labels(remaining)
-        membership = np.zeros((len(is_reportable), len(remaining)))
-        membership[truth, images] = 1
-        # The diagonal of Mᵀ (M Mᵀ)⁺ M, with M = membership.
-        leverage = (np.linalg.pinv(membership @ membership.T) @ membership * membership).sum(axis=0)
-        patient_leverage = np.bincount(patient_indices[is_labelled], leverage, minlength=len(index_by_patient))
-        is_exposed = is_labelled & (patient_leverage[patient_indices] > 1 / min_patients + 1e-9)
-        if not is_exposed.any():
-            return is_labelled, remaining
-        labels[is_exposed] = UNKNOWN
 
 
 def softmax(logits: ArrayLike, softmax_size: int) -> NDArray[np.float64]:

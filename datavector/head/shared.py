@@ -23,7 +23,7 @@ RANDOM_ROW_NORM = 0.5  # without a reference set, before the rows are centred
 def random_head(classes: Classes, num_features: int, seed: int) -> LinearHead:
     """Draw the shared head of a base model without a reference set: orthogonal rows, centred, and no biases."""
     weight = RANDOM_ROW_NORM * _centre(_orthonormal_rows(len(classes), num_features, seed), classes)
-    return LinearHead.from_network(weight.astype(FLOAT), np.zeros(len(classes), dtype=FLOAT), classes)
+    return LinearHead(weight.astype(FLOAT), np.zeros(len(classes), dtype=FLOAT), classes)
 
 
 def fit_shared_head(
@@ -45,7 +45,7 @@ def fit_shared_head(
     is_fitted = (counts > 0) & has_competing_classes(counts, classes.softmax_size)
 
     zeros = np.zeros((len(classes), len(mean)), dtype=FLOAT)
-    ridge, _ = LinearHead.from_network(zeros, zeros[:, 0], classes).fit(features, labels, case_sizes).to_network()
+    ridge = LinearHead(zeros, zeros[:, 0], classes).fit(features, labels, case_sizes).weight
     random_rows = _orthonormal_rows(len(classes), len(mean), seed)
 
     weight = np.zeros(zeros.shape)
@@ -53,7 +53,7 @@ def fit_shared_head(
         if is_used.any():
             used_rows = _centre(rows, classes)[is_used]
             weight[is_used] = LOGIT_STD * used_rows / ((centred_features @ used_rows.T).std() or 1.0)
-    return LinearHead.from_network(weight.astype(FLOAT), (-weight @ mean).astype(FLOAT), classes)
+    return LinearHead(weight.astype(FLOAT), (-weight @ mean).astype(FLOAT), classes)
 
 
 def _orthonormal_rows(num_rows: int, num_features: int, seed: int) -> DoubleArray:

@@ -12,7 +12,6 @@ from datavector.evaluation.patient_counts import (
     EvaluationResults,
     PatientIndex,
     capped_total,
-    drop_revealing_labels,
     evaluate_logits,
     evaluate_subgroups,
     sum_results,
@@ -87,27 +86,6 @@ def test_subgroups_omit_findings_suppressed_in_the_total():
     attributes = [{"sex": "female" if index < 20 else "male"} for index in range(40)]
     subgroups = evaluate_subgroups(labels, np.zeros((40, 4)), [], attributes, 5)
     assert [scores[2:].any() for scores in subgroups.values()] == [False, False]
-
-
-@pytest.mark.parametrize("seed", range(5))
-def test_no_patient_dominates_any_linear_combination_of_class_sums(seed: int):
-    random = np.random.default_rng(seed)
-    labels = random.choice([0, 1, -1], (150, 3), p=[0.5, 0.4, 0.1])
-    labels[:, 1] = labels[:, 0]  # two findings that are the same, but for three patients
-    labels[:3, 1] = -1
-    patients = [f"{index // 2}" for index in range(150)]
-    is_kept, kept_labels = drop_revealing_labels(labels, patients, np.ones(6, dtype=bool), 5)
-    assert not is_kept[:3].any()
-    assert is_kept.sum() > 100
-    indicators = np.array([kept_labels[:, index] == value for index in range(3) for value in (0, 1)], dtype=float)
-    patient_ids = np.array([int(patients[index]) for index in np.flatnonzero(is_kept)])
-    for combination in random.normal(size=(200, 6)) @ indicators:
-        assert np.bincount(patient_ids, combination**2).max() <= (combination**2).sum() / 5 + 1e-9
-
-
-def test_drop_revealing_labels_drops_small_single_label_class():
-    is_kept, kept_labels = drop_revealing_labels(np.array([0] * 6 + [1] * 4), [""] * 10, np.ones(2, dtype=bool), 5)
-    assert (is_kept.tolist(), kept_labels.tolist()) == ([True] * 6 + [False] * 4, [0] * 6)
 
 
 def make_results(*rows: tuple[int, int], scores: np.ndarray | None = None) -> EvaluationResults:

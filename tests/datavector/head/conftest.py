@@ -1,1 +1,0 @@
-from tests.datavector.merge.conftest import base  # noqa: F401
