@@ -63,6 +63,7 @@ def policy(
     base: str = BASE.digest,
     generations: int = 3,
     together: int | None = None,
+    wait: float | None = None,
 ) -> MergePolicy:
     return MergePolicy(
         metadata=PolicyMetadata(name=name),
@@ -75,7 +76,7 @@ def policy(
             history_limit=history,
             suspend=suspend,
             retention_days=retention_days,
-            generations=GenerationSettings(most=generations),
+            generations=GenerationSettings(most=generations, wait_seconds=wait),
         ),
     )
 

@@ -12,6 +12,7 @@ from aggregator.control.resource_recovery import resources_to_restore
 from aggregator.resources.policy import MergePolicy, ReleaseGate
 from aggregator.resources.version import ModelVersion, Phase
 from aggregator.store.inbox import View
+from tests.aggregator.control.states import Planner
 from tests.aggregator.samples import BASE, at, policy, vector, version
 
 POLICY = policy()
@@ -82,3 +83,9 @@ def test_served_and_approved_versions_are_restored_only_while_policy_exists():
 def test_resource_recreated_without_status_is_restored(resource):
     others = [other for other in (POLICY, *LAST_VIEW.vectors, *LAST_VIEW.versions) if other is not resource]
     assert restored_names(*others, resource.model_copy(update={"status": type(resource.status)()})) == [resource.name]
+
+
+def test_policy_recreated_without_status_gets_back_the_record_of_its_update():
+    recorded = Planner.with_model().state.policy
+    view = LAST_VIEW.model_copy(update={"policies": (recorded,)})
+    assert restored_names(POLICY, *view.vectors, *view.versions, view=view) == [POLICY.name]

@@ -18,12 +18,12 @@ from prometheus_client import CollectorRegistry
 
 from aggregator.control.executor import StoreFiles, execute_action, log_event
 from aggregator.control.planning.actions import RunJob
-from aggregator.control.planning.policy_state import PolicyState
+from aggregator.control.planning.merges import new_version
 from aggregator.control.reconciler import Reconciler
 from aggregator.control.status.metrics import ReconcileMetrics
 from aggregator.embedded.jobs import SubprocessJobRunner
-from aggregator.embedded.main import print_status
 from aggregator.embedded.registry import SqliteRegistry
+from aggregator.embedded.status import print_status
 from aggregator.receiver.resource_view import ResourceView
 from aggregator.resources.common import UNIX_EPOCH, utc_now
 from aggregator.resources.version import Phase
@@ -32,6 +32,7 @@ from aggregator.store.files import ESSENTIAL_RELEASE_FILES, Store
 from aggregator.store.inbox import View
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.errors import ApiConflict, ApiRejected, DiskFull, ObjectMissing
+from datavector.release.lineage import read_description
 from datavector.release.verify import verify_release
 from datavector.status.overview import OVERVIEW_FILE
 from datavector.utils.fs import sha256_file
@@ -81,13 +82,14 @@ def error_logged() -> Iterator[asyncio.Event]:
 async def test_uploads_are_merged_into_a_verified_release(store, registry, arrive, small_base):
     registry.set_policies([policy(base="small", quiet=0)])
     async with reconciling(store, registry) as running:
-        await running.until(lambda: running.waiting == {"brain": "0 of 2 hospitals; waiting for 2 more"})
+        await running.until(lambda: running.waiting == {"brain": "Collecting: no vector yet; waiting for 2 hospitals"})
         arrive(small_base, "north", "south")
         await running.until(lambda: bool(running.in_phase(Phase.READY)))
         (version,) = running.in_phase(Phase.READY)
-        assert running.waiting == {"brain": f"{version.name} is Ready"}
+        assert running.waiting["brain"].startswith("Retraining: 0 of 2 have retrained; waiting for north, south")
         assert version.status.weights_sha256 == sha256_file(store.weights(version.name))
         assert verify_release(store.release(version.name)).ok
+        assert read_description(store.release(version.name))["interim"]
 
 
 def test_update_shows_in_status_log_and_metric(store, registry, arrive, small_base, caplog, capsys):
@@ -95,7 +97,7 @@ def test_update_shows_in_status_log_and_metric(store, registry, arrive, small_ba
     metrics = CollectorRegistry()
     gauge = ("datavector_update_step_since_timestamp_seconds", {"policy": "brain", "step": "Collecting"})
     reconciler = Reconciler(store, registry, InProcessJobRunner(store.root), metrics=ReconcileMetrics(metrics))
-    registry.set_policies([policy(base="small", quiet=0)])
+    registry.set_policies([policy(base="small", quiet=0, wait=0, generations=0)])
     arrive(small_base, "north")
     reconciler.reconcile()
     update = registry.policies()[0].status.update
@@ -111,7 +113,8 @@ def test_update_shows_in_status_log_and_metric(store, registry, arrive, small_ba
     assert registry.policies()[0].status.update.outcome == "Served"
     assert metrics.get_sample_value(*gauge) is None
     events = [message.split()[1] for message in caplog.messages if message.startswith("brain: Update")]
-    assert events == ["UpdateStarted", "UpdateStep", "UpdateEnded"]
+    assert events == ["UpdateStarted", "UpdateStep", "UpdateStep", "UpdateEnded"]
+    assert not read_description(store.release(registry.versions()[0].name))["interim"]
 
 
 async def test_lost_files_are_detected_and_version_is_rebuilt_after_reupload(store, registry, arrive, small_base):
@@ -123,7 +126,7 @@ async def test_lost_files_are_detected_and_version_is_rebuilt_after_reupload(sto
         shutil.rmtree(store.root / folder)
         (store.root / folder).mkdir()
     async with reconciling(store, registry) as running:
-        await running.until(lambda: running.waiting == {"brain": "0 of 2 hospitals; waiting for 2 more"})
+        await running.until(lambda: running.waiting.get("brain", "").startswith("Collecting: 0 of 2 have uploaded"))
         assert not running.in_phase(Phase.READY)
         reasons = {data_vector.condition("Ready").reason for data_vector in registry.vectors()}
         assert reasons == {"FileMissing"}
@@ -147,17 +150,16 @@ def test_store_that_vanishes_during_a_round_is_reported_as_the_cause(store, regi
 
 
 async def test_version_beyond_history_limit_is_erased_after_next_merge(store, registry, arrive, small_base):
-    registry.set_policies([policy(base="small", quiet=0, history=1, together=1)])
+    registry.set_policies([policy(base="small", quiet=0, history=1, together=1, wait=0, generations=0)])
     arrive(small_base, "north", "south")
     async with reconciling(store, registry) as running:
         await running.until(lambda: bool(running.in_phase(Phase.READY)))
         (first,) = running.in_phase(Phase.READY)
-        arrive(small_base, "east")
+        arrive(small_base, "north", sequence=2)
         await running.until(lambda: bool(running.in_phase(Phase.SUPERSEDED)))
         (second,) = running.in_phase(Phase.READY)
-        assert second.hospitals == ("east", "north", "south")
+        assert second.name != first.name
         assert first.name not in store.versions()
-        assert store.backbones_with_statistics() == {second.spec.backbone_id}
 
 
 async def test_merge_starts_by_itself_after_quiet_period(store, registry, arrive, small_base):
@@ -175,7 +177,7 @@ async def test_withdrawal_during_merge_revokes_version_and_erases_its_files(stor
     async with reconciling(store, registry) as running:
         await asyncio.to_thread(wait_for_merge, store)
         ResourceView(store.root).withdraw("north", WithdrawRequest())
-        await running.until(lambda: running.waiting == {"brain": "1 of 2 hospitals; waiting for one more"})
+        await running.until(lambda: running.waiting.get("brain", "").endswith("waiting for 1 more hospital"))
         await running.until(
             lambda: all(
                 data_vector.status.erased_at for data_vector in registry.vectors() if not data_vector.has_consent
@@ -370,8 +372,8 @@ async def test_merge_interrupted_by_shutdown_completes_after_restart(store, regi
 async def test_model_after_withdrawal_equals_model_built_without_the_hospital(
     tmp_path, store, registry, arrive, deliver, small_base
 ):
-    registry.set_policies([policy(base="small", quiet=0)])
-    arrive(small_base, "north", "south", "east", "west")
+    registry.set_policies([policy(base="small", quiet=0, together=1)])
+    arrive(small_base, "north", "south", "east")
     async with reconciling(store, registry) as running:
         await running.until(lambda: bool(running.in_phase(Phase.READY)))
         (first,) = running.in_phase(Phase.READY)
@@ -379,10 +381,9 @@ async def test_model_after_withdrawal_equals_model_built_without_the_hospital(
         assert [version.status.phase for version in ResourceView(store.root).versions()] == [Phase.REVOKED], "at once"
         await running.until(lambda: running.in_phase(Phase.READY) not in ([], [first]))
         (second,) = running.in_phase(Phase.READY)
-        assert second.hospitals == ("east", "south"), "west came last, and stays out so that north is not revealed"
+        assert second.hospitals == ("east", "south")
         assert first.name not in store.versions()
-        assert store.backbones_with_statistics() == {second.spec.backbone_id}
-    assert sorted(path.parent.name for path in (store.root / "blobs").glob("*/*")) == ["east", "south", "west"]
+    assert sorted(path.parent.name for path in (store.root / "blobs").glob("*/*")) == ["east", "south"]
 
     other = Store(tmp_path / "other")
     other.import_base(small_base.path)
@@ -396,7 +397,7 @@ async def test_model_after_withdrawal_equals_model_built_without_the_hospital(
     assert models[0] == models[1]
 
 
-def test_hospitals_revealed_by_older_releases_are_logged_once(store, registry, caplog):
+def test_merges_that_the_store_has_not_recorded_are_recorded(store, registry):
     merge_policy = policy(quiet=0)
     three = [vector(name) for name in ("north", "south", "east")]
     registry.set_policies([merge_policy])
@@ -406,15 +407,8 @@ def test_hospitals_revealed_by_older_releases_are_logged_once(store, registry, c
         version(merge_policy, *three, phase=Phase.READY),
     ):
         registry.add(resource)
-    for _ in range(2):
-        Reconciler(store, registry, SubprocessJobRunner(store.root)).reconcile()
-    (warning,) = (
-        record.getMessage() for record in caplog.records if "anyone who has all releases" in record.getMessage()
-    )
-    assert "can compute the vectors of these hospitals: east. This cannot be undone" in warning
-    assert sorted(map(len, Store(store.root).released_vectors().values())) == [2, 3], (
-        "the record of releases is kept in the store"
-    )
+    Reconciler(store, registry, SubprocessJobRunner(store.root)).reconcile()
+    assert sorted(map(len, Store(store.root).released_vectors().values())) == [2, 3]
 
 
 class RecordingRegistry(SqliteRegistry):
@@ -435,9 +429,7 @@ async def test_revocations_are_written_before_any_other_resource(store, tmp_path
     merge_policy = policy(base="small", quiet=0, together=1)
     with contextlib.closing(RecordingRegistry(tmp_path / "objects.sqlite")) as registry:
         vectors = [deliver(store, small_base, name) for name in ("north", "south", "east")]
-        revoked = [
-            PolicyState(merge_policy, small_base, tuple(inputs)).desired_version for inputs in (vectors, vectors[:2])
-        ]
+        revoked = [new_version(merge_policy, small_base, inputs) for inputs in (vectors, vectors[:2])]
         registry.set_policies([merge_policy])
         for data_vector in vectors:
             registry.add(data_vector)

@@ -23,11 +23,9 @@ from aggregator.store.migrations import decode
 from devcluster.client import Cluster, KubectlFailed
 from tests.aggregator.samples import (
     BASE,
-    PROVISIONAL_HEAD,
     START,
     evaluation,
     policy,
-    statistics_upload,
     vector,
     version,
 )
@@ -46,12 +44,8 @@ NORTH = vector("north")
 SOUTH = vector("south")
 POLICY = policy()
 OBSERVED_POLICY = POLICY.model_copy(update={"status": PolicyStatus(observed_generation=1)})
-VERSION = version(
-    POLICY, NORTH, SOUTH, feature_statistics={"north": statistics_upload("north"), "south": statistics_upload("south")}
-)
-READY = VERSION.with_phase(
-    Phase.READY, now=START, ready_at=START, head=PROVISIONAL_HEAD, evaluation=evaluation(north=False, west=True)
-)
+VERSION = version(POLICY, NORTH, SOUTH)
+READY = VERSION.with_phase(Phase.READY, now=START, ready_at=START, evaluation=evaluation(north=False, west=True))
 BASE_MODEL = BaseModelResource(
     metadata=Metadata(name="lite0"),
     spec=BaseModelSpec(
@@ -125,7 +119,6 @@ INVALID_OBJECTS = [
     Invalid("version", "spec.inputs", [], "spec.inputs in body should have at least 1 items"),
     Invalid("version", "spec.inputs.1.dataVector", "north-1", "spec.inputs[1]: Duplicate value", in_python=False),
     Invalid("version", "spec.inputs.0.digest", DIGEST.upper(), "spec.inputs[0].digest in body should match"),
-    Invalid("version", "spec.visits.1.hospital", "north", "spec.visits[1]: Duplicate value", in_python=False),
     Invalid("version", "spec.method", REMOVED, "spec.method: Required value"),
     Invalid("version", "spec.policyRef", "Brain", "spec.policyRef in body should match"),
     Invalid("base", "spec.classes", ["nevus"], "spec.classes in body should have at least 2 items"),

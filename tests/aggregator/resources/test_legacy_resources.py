@@ -1,4 +1,4 @@
-"""Resources as commit 609bb02 wrote them, in a cluster or in a SQLite registry, keep their meaning."""
+"""Resources as earlier releases wrote them, in a cluster or in a SQLite registry, keep their meaning."""
 
 from __future__ import annotations
 
@@ -8,20 +8,20 @@ from typing import Any
 import pytest
 import yaml
 
-from aggregator.control.planning.policy_state import PolicyState
 from aggregator.control.planning.revocation import revoke_affected
 from aggregator.control.planning.versions import plan_versions
 from aggregator.embedded.policy_file import load_policies
 from aggregator.resources.policy import MergePolicy, MethodChoice, PolicySpec
+from aggregator.resources.stored import STORED_JOB_DEFAULT, decode
 from aggregator.resources.vector import DataVector
 from aggregator.resources.version import ModelVersion, Phase
-from aggregator.store.migrations import STORED_JOB_DEFAULT, decode
-from datavector.artifacts.training_recipe import CNN_RECIPE, LAST_BLOCKS_RECIPE
 from datavector.errors import ConfigError
-from tests.aggregator.samples import BASE, START, at, policy, vector
+from tests.aggregator.control.states import Planner, state_of
+from tests.aggregator.samples import BASE, START, policy, vector
 
 NORTH = vector("north")
 SOUTH = vector("south")
+RETIRED = replace(BASE, is_retired=True)
 OLDER_POLICY = """
 apiVersion: datavector.dev/v1alpha1
 kind: MergePolicy
@@ -81,15 +81,12 @@ def old_version(phase: str = "Ready", **status: Any) -> dict[str, Any]:
     }
 
 
-def test_legacy_ready_version_stays_ready_while_its_replacement_is_built():
+def test_legacy_ready_version_stays_served():
     legacy = decode(ModelVersion, old_version())
     assert (legacy.status.phase, legacy.hospitals) == (Phase.READY, ("north", "south"))
     assert ModelVersion.parse(legacy.dump()) == legacy
-    state = PolicyState(
-        policy(), BASE, (NORTH, SOUTH), versions=(legacy,), feature_statistics={legacy.spec.backbone_id: {}}
-    )
-    (created,) = plan_versions(state, at(1e6))
-    assert created.version.vector_names == legacy.vector_names
+    assert plan_versions(state_of(policy(), versions=(legacy,), base=RETIRED), START) == []
+    assert legacy.is_served
 
 
 def test_withdrawal_revokes_legacy_version():
@@ -100,11 +97,54 @@ def test_withdrawal_revokes_legacy_version():
 @pytest.mark.parametrize("phase", ["Pending", "Measuring", "Calibrating", "Restoring", "Evaluating", "Releasing"])
 def test_unfinished_legacy_version_is_superseded(phase):
     legacy = decode(ModelVersion, old_version(phase))
-    state = PolicyState(
-        policy(), BASE, (NORTH, SOUTH), versions=(legacy,), feature_statistics={legacy.spec.backbone_id: {}}
-    )
-    superseded, _ = plan_versions(state, at(1e6))
+    (superseded,) = plan_versions(state_of(policy(), versions=(legacy,), base=RETIRED), START)
     assert (superseded.resource.name, superseded.resource.status.phase) == (legacy.name, Phase.SUPERSEDED)
+
+
+def version_of_0_22(head: str, served: str) -> dict[str, Any]:
+    """A Ready version with feature statistics, a guest, this kind of head, and this status of its Served condition."""
+    content = old_version(head={"kind": head, "hospitals": {"north": 1.0}, "guests": {}}, evaluation=None)
+    uploads = [{"hospital": name, "digest": "sha256:" + name[0] * 64} for name in ("east", "far")]
+    content["spec"] |= {"body": "b" * 64, "visits": uploads[:1], "guests": [uploads[1] | {"held": True}]}
+    condition = {"type": "Served", "status": served, "reason": "AtGate", "lastTransitionTime": START}
+    content["status"]["conditions"].append(condition)
+    return content
+
+
+def test_former_guests_withdrawal_revokes_stored_version():
+    stored = decode(ModelVersion, version_of_0_22("hospitals", "True"))
+    (revoked,) = revoke_affected({"sha256:" + "f" * 64}, [decode(ModelVersion, stored.dump())], START)
+    assert revoked.status.message == "an upload of far was withdrawn"
+
+
+@pytest.mark.parametrize(
+    ("head", "served", "is_last"), [("hospitals", "False", True), ("site", "True", True), ("site", "False", False)]
+)
+def test_stored_version_is_a_last_model_unless_it_was_held_back_for_a_final_head(head, served, is_last):
+    stored = decode(ModelVersion, version_of_0_22(head, served))
+    assert stored.status.is_last == is_last
+    assert decode(ModelVersion, stored.dump()) == stored
+
+
+@pytest.mark.parametrize(
+    ("stored", "outcome"),
+    [
+        ({"step": "FinalHead", "reason": "LateWork", "awaitedHospitals": ["north"]}, "Abandoned"),
+        ({"step": "Ended", "outcome": "TimedOut"}, "Abandoned"),
+        ({"step": "Ended", "reason": "FirstModel", "outcome": "Served"}, "Served"),
+    ],
+)
+def test_stored_update_has_ended_and_keeps_its_number(stored, outcome):
+    update = {"number": 3, "startedAt": START, "stepStartedAt": START, "message": "old", **stored}
+    content = policy().dump() | {"status": {"update": update, "alone": ["north"], "parted": []}}
+    decoded = decode(MergePolicy, content).status.update
+    assert (decoded.number, decoded.step, decoded.outcome, decoded.awaited_hospitals) == (3, "Ended", outcome, None)
+
+
+def test_running_update_of_this_release_is_decoded_unchanged():
+    planner = Planner()
+    planner.upload("a")
+    assert decode(MergePolicy, planner.state.policy.dump()) == planner.state.policy
 
 
 def test_legacy_rejected_phase_parses_as_failed():
@@ -141,13 +181,6 @@ def test_job_resources_that_the_api_server_once_stored_as_its_default_are_unset(
     assert decode(MergePolicy, content).spec.job.resources is None
 
 
-def test_auto_method_uses_base_models_merge_method():
-    cnn = replace(BASE, recipe=CNN_RECIPE)
-    names = [
-        PolicyState(policy(method=name), cnn, (NORTH, SOUTH)).desired_version.name for name in ("auto", "scaled-sum")
-    ]
-    assert names[0] == names[1], "the default for base models that name no method"
-    transformer = replace(BASE, recipe=LAST_BLOCKS_RECIPE)
-    assert PolicyState(policy(method="auto"), transformer, (NORTH, SOUTH)).desired_version.spec.method.name == "mean"
+def test_auto_method_takes_no_parameters():
     with pytest.raises(ConfigError, match="name their method"):
         MethodChoice(parameters={"scale": 2}).check()

@@ -13,7 +13,8 @@ from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector
 from aggregator.resources.version import ModelVersion, Phase
 from datavector.errors import ConfigError
-from tests.aggregator.samples import PROVISIONAL_HEAD, START, at, policy, statistics_upload, vector, version
+from tests.aggregator.control.states import Planner
+from tests.aggregator.samples import START, at, policy, vector, version
 
 HEADER = "apiVersion: datavector.dev/v1alpha1\nkind: MergePolicy\nmetadata: {name: brain}\n"
 MINIMAL = HEADER + "spec: {baseModelRef: lite0}\n"
@@ -125,14 +126,8 @@ def test_missing_policy_file_is_named_in_error(tmp_path):
     [
         policy("p", history=2),
         vector("north", withdrawn=True),
-        version(
-            policy(),
-            vector("north"),
-            vector("south"),
-            phase=Phase.READY,
-            head=PROVISIONAL_HEAD,
-            feature_statistics={"north": statistics_upload("north"), "south": statistics_upload("south")},
-        ),
+        version(policy(), vector("north"), vector("south"), phase=Phase.READY),
+        Planner.with_model().state.policy,
     ],
     ids=lambda resource: resource.kind_name,
 )

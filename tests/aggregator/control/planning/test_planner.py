@@ -5,9 +5,8 @@ from __future__ import annotations
 import contextlib
 from dataclasses import replace
 
-from aggregator.control.planning.actions import CreateVersion, Fail, SaveStatus
-from aggregator.control.planning.planner import STATUS_SCOPE, STORE_SCOPE, plan_round
-from aggregator.control.planning.policy_state import PolicyState
+from aggregator.control.planning.actions import Fail, SaveStatus, SaveUpdate
+from aggregator.control.planning.planner import STATUS_SCOPE, STORE_SCOPE, plan_round, update_scope
 from aggregator.control.planning.revocation import mark_withdrawn
 from aggregator.control.planning.snapshot import Snapshot
 from aggregator.control.snapshot_reader import take_snapshot
@@ -16,24 +15,23 @@ from aggregator.embedded.registry import SqliteRegistry
 from aggregator.resources.version import Phase
 from aggregator.store.files import Store
 from aggregator.store.inbox import Inbox
-from tests.aggregator.control.states import EAST, NORTH, SOUTH
+from tests.aggregator.control.states import EAST, NORTH, SOUTH, state_of
 from tests.aggregator.samples import BASE, at, policy, version
 
 
 def test_all_revocations_are_attempted_before_any_other_action():
     merge_policy = policy()
     revoked = [version(merge_policy, NORTH, data_vector, phase=Phase.REVOKED) for data_vector in (SOUTH, EAST)]
-    state = PolicyState(merge_policy, BASE, (SOUTH, EAST), tuple(revoked))
+    state = state_of(merge_policy, (SOUTH, EAST), tuple(revoked))
     snapshot = Snapshot(
         policies=[merge_policy], versions=revoked, revoked=revoked, policy_states={merge_policy.name: state}
     )
     first, second = plan_round(snapshot, at(1000)).items()
     assert [first[1], second[1]] == [[SaveStatus(model_version)] for model_version in revoked]
     assert plan_round(snapshot, at(1000), failed_scopes={first[0]}) == dict([second])
-    (update_scope,) = plan_round(snapshot, at(1000), failed_scopes={first[0], second[0]})
-    failed_scopes = {first[0], second[0], update_scope}
-    (create,) = plan_round(snapshot, at(1000), failed_scopes=failed_scopes)[merge_policy.name]
-    assert isinstance(create, CreateVersion)
+    failed_scopes = {first[0], second[0]}
+    (begin,) = plan_round(snapshot, at(1000), failed_scopes=failed_scopes)[update_scope(merge_policy.name)]
+    assert isinstance(begin, SaveUpdate)
     assert plan_round(snapshot, at(1000), failed_scopes={*failed_scopes, STORE_SCOPE}) == {}
 
 
@@ -42,17 +40,17 @@ def test_malformed_job_report_fails_only_its_own_policy():
     other = policy("other")
     pending = version(one, NORTH, SOUTH)
     states = {
-        "one": PolicyState(one, BASE, (NORTH, SOUTH), (pending,), reports={pending.name: {"head": {"colour": "red"}}}),
-        "other": PolicyState(other, BASE, (NORTH, SOUTH)),
+        "one": state_of(one, (NORTH, SOUTH), (pending,), reports={pending.name: {"head": {"colour": "red"}}}),
+        "other": state_of(other, (NORTH, SOUTH)),
     }
     snapshot = Snapshot(policies=[one, other], versions=[pending], policy_states=states)
-    plan = plan_round(snapshot, at(1000), failed_scopes={"the update of one", "the update of other"})
+    plan = plan_round(snapshot, at(1000))
     assert isinstance(plan["one"][0], Fail)
-    assert isinstance(plan["other"][0], CreateVersion)
+    assert isinstance(plan[update_scope("other")][0], SaveUpdate)
 
 
 def test_statuses_are_saved_before_other_actions_are_planned():
-    state = PolicyState(policy(), BASE, (NORTH, SOUTH))
+    state = state_of(policy(), (NORTH, SOUTH))
     snapshot = Snapshot(
         policies=[state.policy], vectors=[NORTH, SOUTH], policy_states={"brain": state}, bases={BASE.digest: BASE}
     )

@@ -11,20 +11,17 @@ import pytest
 from aggregator.control.planning.policy_state import PolicyState
 from aggregator.control.planning.versions import plan_versions
 from aggregator.control.planning.withdrawn_results import approval_reason, plan_result_erasure
-from aggregator.control.status.policy_status import explain_wait
 from aggregator.resources.policy import GateCriterion, MergePolicy
-from aggregator.resources.version import SERVED, HeadReport, ModelVersion, Phase, VersionStatus, newest_served
-from datavector.artifacts.base_model import BaseModelFolder
-from datavector.artifacts.training_recipe import CNN_RECIPE, full_fine_tuning_recipe
+from aggregator.resources.version import SERVED, ModelVersion, Phase, newest_served
+from aggregator.store.restore_hold import RestoreHold
 from datavector.evaluation.patient_counts import EvaluationResults, evaluate_logits
 from datavector.labels import Classes
 from tests.aggregator.control.planning.gate_samples import CAMERA_ONLY, camera_results, gated
-from tests.aggregator.control.states import EAST, JOB_REPORT, NORTH, SOUTH
-from tests.aggregator.samples import BASE, at, evaluation, policy, statistics_upload, version
+from tests.aggregator.control.states import EAST, JOB_REPORT, NORTH, SOUTH, state_of
+from tests.aggregator.samples import BASE, at, evaluation, policy, version
 
 CLASSES = Classes(("nevus", "melanoma"))
 BASE_WITH_CLASSES = replace(BASE, classes=CLASSES)
-FULLY_TUNED = replace(BASE_WITH_CLASSES, recipe=full_fine_tuning_recipe(any_orientation=False))
 
 
 def results(missed: int, *, patients: int = 40) -> EvaluationResults:
@@ -45,7 +42,9 @@ def state_with_candidate(
         "no hospital has evaluated it yet", now=at(600)
     )
     by_version = {old.name: (evaluations or {}).get("old", {}), new.name: (evaluations or {}).get("new", {})}
-    return PolicyState(merge_policy, BASE_WITH_CLASSES, (NORTH, SOUTH, EAST), (old, new), evaluation_results=by_version)
+    return state_of(
+        merge_policy, (NORTH, SOUTH, EAST), (old, new), base=BASE_WITH_CLASSES, evaluation_results=by_version
+    )
 
 
 def settle(state: PolicyState) -> tuple[PolicyState, ModelVersion]:
@@ -64,6 +63,10 @@ def settle(state: PolicyState) -> tuple[PolicyState, ModelVersion]:
     return state, state.versions[1]
 
 
+def hold_reason(state: PolicyState) -> str:
+    return state.versions[1].condition(SERVED).message
+
+
 def test_ready_version_is_served_without_gate():
     merge_policy = policy()
     ready = version(merge_policy, NORTH, SOUTH, phase=Phase.READY, at=100)
@@ -78,10 +81,7 @@ def test_gate_waits_for_enough_evaluations_then_compares_with_served_version():
     state, new = settle(state_with_candidate(merge_policy, {"old": old, "new": {"north": results(0)}}))
     assert not new.is_served
     assert newest_served(state.versions) is state.versions[0], "the history limit is 1, and clients have the older one"
-    assert (
-        f"not served: 1 of 2 hospitals have evaluated it; clients get {state.versions[0].name}"
-        in explain_wait(state, at(1)).message
-    )
+    assert hold_reason(state) == "1 of 2 hospitals have evaluated it"
 
     state, new = settle(
         state_with_candidate(merge_policy, {"old": old, "new": {"north": results(4), "south": results(4)}})
@@ -89,7 +89,7 @@ def test_gate_waits_for_enough_evaluations_then_compares_with_served_version():
     assert not new.is_served
     assert (
         "its sensitivity for melanoma is 0.900, and that of the served version 1.000 at the same hospitals"
-    ) in explain_wait(state, at(1)).message
+    ) in hold_reason(state)
 
     state, new = settle(
         state_with_candidate(merge_policy, {"old": old, "new": {"north": results(0), "south": results(1)}})
@@ -107,10 +107,7 @@ def test_comparison_uses_only_hospitals_that_evaluated_both_versions():
 def test_absolute_minimum_pools_all_hospitals_that_evaluated_the_version():
     merge_policy = gated(demands=[{"label": "melanoma", "measure": "sensitivity", "least": 0.85}])
     failing = {"old": {"north": results(0)}, "new": {"north": results(0), "south": results(20)}}
-    assert (
-        "0.750, but 0.85 is required"
-        in explain_wait(settle(state_with_candidate(merge_policy, failing))[0], at(1)).message
-    )
+    assert "0.750, but 0.85 is required" in hold_reason(settle(state_with_candidate(merge_policy, failing))[0])
     passing = {"old": {"north": results(0, patients=4)}, "new": {"north": results(0, patients=4), "south": results(0)}}
     assert settle(state_with_candidate(merge_policy, passing))[1].is_served
 
@@ -122,13 +119,13 @@ def test_gate_holds_version_without_evaluators_in_common_with_served_one():
     assert not new.is_served
     assert (
         "with the served version on only 0 patients with melanoma and 0 without it (10 of each are needed)"
-        in explain_wait(state, at(1)).message
+        in hold_reason(state)
     )
 
 
 def test_manual_approval_overrides_gate_criteria():
     state, new = settle(state_with_candidate(gated()))
-    assert "it waits for manual approval" in explain_wait(state, at(1)).message
+    assert "it waits for manual approval" in hold_reason(state)
     approved = gated(approved=new.name, approvedBy="the head of dermatology", demands=[
         {"label": "melanoma", "measure": "auroc", "least": 1},
     ])  # fmt: skip
@@ -145,21 +142,20 @@ def test_gate_explains_unknown_class_missed_minimum_and_too_few_patients():
     }.items():
         state, new = settle(state_with_candidate(gated(demands=[criterion.model_dump(by_alias=True)]), evaluations))
         assert not new.is_served
-        assert expected_message in explain_wait(state, at(1)).message
+        assert expected_message in hold_reason(state)
     few = {"new": {"north": results(0, patients=3), "south": results(0, patients=3)}}
     merge_policy = gated(demands=[{"label": "melanoma", "measure": "specificity", "least": 0.5}])
-    assert (
-        "evaluated on only 6 patients with melanoma and 6 without it (10 of each are needed)"
-        in explain_wait(settle(state_with_candidate(merge_policy, few))[0], at(1)).message
+    assert "evaluated on only 6 patients with melanoma and 6 without it (10 of each are needed)" in hold_reason(
+        settle(state_with_candidate(merge_policy, few))[0]
     )
 
 
 def state_after_job(merge_policy: MergePolicy, **changes: Any) -> PolicyState:
     """Return a state whose newer version has just been built. The served version has decision thresholds."""
     old = version(merge_policy, NORTH, SOUTH, phase=Phase.READY, at=100)
-    new = version(merge_policy, NORTH, SOUTH, EAST, at=600)
-    state = PolicyState(
-        merge_policy, BASE_WITH_CLASSES, (NORTH, SOUTH, EAST), (old, new), reports={new.name: JOB_REPORT}
+    new = version(merge_policy, NORTH, SOUTH, EAST, at=600, is_last=True)
+    state = state_of(
+        merge_policy, (NORTH, SOUTH, EAST), (old, new), base=BASE_WITH_CLASSES, reports={new.name: JOB_REPORT}
     )
     return replace(state, **{"versions_with_thresholds": frozenset({old.name}), **changes})
 
@@ -168,13 +164,10 @@ def test_version_without_thresholds_is_held_while_served_one_has_them():
     state, new = settle(state_after_job(policy()))
     old = state.versions[0]
     assert newest_served(state.versions) is old
-    assert explain_wait(state, at(1)).message == (
-        f"{new.name} is Ready, and not served: it waits for a hospital to evaluate it, as it has no thresholds "
-        f"until then, and clients would get no decisions; clients get {old.name}"
-    )
+    assert hold_reason(state).startswith("it waits for a hospital to evaluate it, as it has no thresholds")
     evaluated = new.model_copy(update={"status": new.status.model_copy(update={"evaluation": evaluation(west=True)})})
     state, new = settle(replace(state, versions=(old, evaluated)))
-    assert "it waits for evaluations on more patients (1 hospital evaluated it)" in explain_wait(state, at(1)).message
+    assert "it waits for evaluations on more patients (1 hospital evaluated it)" in hold_reason(state)
     assert settle(replace(state, versions_with_thresholds=frozenset({old.name, new.name})))[1].is_served
 
 
@@ -197,61 +190,16 @@ def test_manual_approval_serves_version_without_thresholds():
     assert settle(replace(state, policy=gated(approved=new.name)))[1].is_served
 
 
-def test_reverting_policy_keeps_serving_the_version_with_thresholds():
-    first = version(policy(method="sum"), NORTH, SOUTH, phase=Phase.READY, at=20)
-    second = version(policy(method="mean"), NORTH, SOUTH, phase=Phase.READY, at=30)
-    state = PolicyState(
-        policy(), BASE_WITH_CLASSES, (NORTH, SOUTH), (first, second), versions_with_thresholds=frozenset({second.name})
-    )
-    assert newest_served(settle(state)[0].versions) is second
+def test_gate_does_not_compare_with_a_served_model_that_nobody_was_asked_to_evaluate():
+    merge_policy = gated(demands=[{"label": "melanoma", "measure": "auroc", "mostBelow": 0.02}])
+    state = state_with_candidate(merge_policy, {"new": {"north": results(0), "south": results(0)}})
+    old, new = state.versions
+    assert settle(replace(state, versions=(old.with_status(is_last=False), new)))[1].is_served
 
 
-def state_with_heads(
-    base: BaseModelFolder, served_head: str = "hospitals", head: str = "site", **newer: Any
-) -> PolicyState:
-    """A served version, and a newer one of more hospitals whose Job has just reported."""
-    merge_policy = policy()
-    old = version(merge_policy, NORTH, SOUTH, phase=Phase.READY, at=100, head=HeadReport(kind=served_head))
-    new = version(merge_policy, NORTH, SOUTH, EAST, at=600, **newer)
-    feature_statistics = {new.spec.backbone_id: newer.get("feature_statistics", {})}
-    return PolicyState(
-        merge_policy,
-        base,
-        (NORTH, SOUTH, EAST),
-        (old, new),
-        reports={new.name: JOB_REPORT | {"head": {"kind": head}}},
-        feature_statistics=feature_statistics,
-    )
-
-
-TWO_UPLOADS = {name: statistics_upload(name) for name in ("north", "east")}
-
-
-@pytest.mark.parametrize(
-    "feature_statistics",
-    [{}, TWO_UPLOADS, TWO_UPLOADS | {"south": statistics_upload("south")}],
-    ids=["no statistics", "statistics that were left out", "all hospitals' statistics were left out"],
-)
-def test_provisional_head_is_held_while_head_from_statistics_is_served(feature_statistics):
-    state, new = settle(state_with_heads(FULLY_TUNED, feature_statistics=feature_statistics))
-    assert new.status.phase is Phase.READY
-    assert newest_served(state.versions) is state.versions[0]
-    revoked = state.versions[0].with_phase(Phase.REVOKED, now=at(2000))
-    assert settle(replace(state, versions=(revoked, new)))[1].is_served
-    assert settle(replace(state, policy=gated(approved=new.name)))[1].is_served
-
-
-@pytest.mark.parametrize(
-    "state",
-    [
-        state_with_heads(replace(BASE_WITH_CLASSES, recipe=CNN_RECIPE)),
-        state_with_heads(FULLY_TUNED, served_head="site"),
-        state_with_heads(FULLY_TUNED, head="hospitals", feature_statistics=TWO_UPLOADS),
-    ],
-    ids=["older base model", "the served head is provisional too", "a final head"],
-)
-def test_version_is_served_at_once_unless_provisional_head_would_replace_final_one(state):
-    assert settle(state)[1].is_served
+def test_version_with_a_contributor_that_is_awaited_after_a_restore_does_not_replace_the_served_one():
+    state = state_after_job(policy(), versions_with_thresholds=frozenset(), hold=RestoreHold({"east": frozenset()}))
+    assert hold_reason(settle(state)[0]) == "since the restore, the withdrawals of east have not arrived"
 
 
 def test_gate_stays_closed_while_base_model_is_missing():
@@ -268,20 +216,6 @@ def test_revoking_served_version_does_not_release_gated_one():
 def test_removing_gate_serves_held_version():
     state, _ = settle(state_with_candidate(gated()))
     assert settle(replace(state, policy=policy()))[1].is_served
-
-
-def test_versions_restored_without_status_become_ready_and_approved_one_is_served():
-    state = state_with_candidate(gated())
-    old, new = (model_version.model_copy(update={"status": VersionStatus()}) for model_version in state.versions)
-    restored = replace(
-        state,
-        policy=gated(approved=old.name),
-        versions=(old, new),
-        reports={old.name: JOB_REPORT, new.name: JOB_REPORT},
-    )
-    after, _ = settle(restored)
-    assert {model_version.status.phase for model_version in after.versions} == {Phase.READY}
-    assert newest_served(after.versions).name == old.name
 
 
 def state_after_move(classes: tuple[str, ...], label: str, new_results: EvaluationResults) -> PolicyState:
@@ -301,12 +235,6 @@ def test_gate_matches_classes_of_two_base_models_by_name(label, is_served):
     _, new = settle(state_after_move(("bcc", "nevus", "melanoma"), label, evaluate_logits(labels, logits)))
     assert new.is_served == is_served
     assert is_served or "0.750 within hospitals, and that of the served version 1.000" in new.condition(SERVED).message
-
-
-def test_consortium_too_small_for_a_final_head_gets_new_models_and_the_reason():
-    state, new = settle(state_with_heads(replace(FULLY_TUNED, classes=Classes("abcdefg")), head="merged"))
-    assert new.is_served
-    assert "needs a hospital with 144 training images, and the largest has 100" in explain_wait(state, at(1)).message
 
 
 @pytest.mark.parametrize(

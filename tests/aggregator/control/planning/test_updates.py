@@ -1,223 +1,537 @@
-"""Updates of the model while images keep coming. HISTORIES=1000 runs more of the random histories."""
+"""The steps of an update, one rule in each test. `test_update_start.py` and `test_cohorts.py` have the others."""
 
 from __future__ import annotations
 
-import random
-from collections import Counter
-from datetime import timedelta
-from itertools import pairwise
+import itertools
+from dataclasses import replace
 
 import pytest
 
-from aggregator.control.planning.planner import update_scope
-from aggregator.control.planning.update_steps import MAX_STALL
-from aggregator.control.status.policy_status import with_policy_status
-from aggregator.store.updates import Stage
-from tests.aggregator.control.consortium import Consortium, agent_settings
-from tests.aggregator.control.planning.founding import founded
-from tests.aggregator.control.planning.promises import SEEDS, assert_promises, status
-from tests.aggregator.control.year import DAY, MONTHLY, WEEK, run_year
+from aggregator.resources.update import Outcome, StepName
+from aggregator.resources.vector import Training
+from aggregator.resources.version import Phase, versions_to_evaluate
+from datavector.wire.causes import Cause
+from tests.aggregator.control.states import DAY, HOUR, Planner, without_file
+from tests.aggregator.samples import BASE, at, vector
 
-MAX_CONNECTIONS = 12  # weekly ones, until a hospital's new images are in a served final model
-HARD_SEEDS = [
-    pytest.param(36, id="a move waits for a weekly hospital that grows"),
-    pytest.param(851, id="a late vector hides late statistics"),
-]
+COLLECTING, RETRAINING, EVALUATING, ENDED = StepName
 
 
-def grow(seed: int, *, plans_updates: bool = True) -> Consortium:
-    """Hospitals add images, and connect weekly or always, through upgrades, a move or a withdrawal."""
-    rng = random.Random(seed)
-    minutes = {f"h{number}": rng.choice((5, 40, 600)) for number in range(rng.randint(2, 5))}
-    spec = rng.choice(({}, {"expectedMembers": [*minutes]}, {"generations": MONTHLY["generations"]}, MONTHLY))
-    consortium = Consortium(minutes, retentionDays=1, **spec)
-    aggregator = consortium.aggregator
-    rates = {name: rng.choice((0, 0.3, 1, 1)) for name in minutes}
-    upgrades = {name: rng.choice((0, 0, 6, 99)) for name in minutes}
-    aggregator_upgrade = rng.choice((0, 0, 5))
-    event, event_week = rng.choice(("", "move", "withdrawal")), rng.randint(1, 8)
-    is_shuffled = rng.random() < 0.5
-    offsets = {name: rng.random() for name in minutes}
-    consortium.send_new_data(*minutes)
-    for agent in consortium.agents.values():
-        agent.period = rng.choice((WEEK, WEEK, None))
-    editions = []
-    calm_from = max(aggregator_upgrade, event_week if event else 0)
-    for week in range(calm_from + MAX_CONNECTIONS + 3):
-        is_upgraded = plans_updates and week >= aggregator_upgrade  # 0.16 takes every input at once
-        aggregator.skipped_scopes = frozenset(() if is_upgraded else [update_scope(consortium.policy.name)])
-        if (event, week) == ("move", event_week):
-            consortium.move()
-        elif (event, week) == ("withdrawal", event_week) and len(minutes) > 2:
-            consortium.withdraw("h0")
-        for agent in map(consortium.agents.get, sorted(consortium.members)):
-            agent.knows_updates = week >= upgrades[agent.name]
-            agent.edition += rng.random() < rates[agent.name]
-            agent.starts_at = aggregator.now + 6 * DAY * (rng.random() if is_shuffled else offsets[agent.name])
-        editions.append(consortium.editions)
-        consortium.run(WEEK)
-        if len(editions) >= calm_from + MAX_CONNECTIONS:
-            assert_served(consortium, editions[-MAX_CONNECTIONS])
-    for agent in map(consortium.agents.get, consortium.members):
-        agent.period = None
-    consortium.run()
-    return consortium
+def retraining(hospitals: str = "abc", **spec) -> Planner:
+    """Return a first update that has just begun its retraining."""
+    planner = Planner(**{"expectedMembers": [*hospitals], **spec})
+    planner.upload(hospitals)
+    return planner
 
 
-def assert_served(consortium: Consortium, editions: dict[str, int]) -> None:
-    served = consortium.served
-    kind = (served.has_final_head, served.spec.generation, served.spec.base_model_ref)
-    assert kind == (True, 1, consortium.aggregator.base.digest), "the model is frozen"
-    merged = consortium.editions_in(served)
-    assert all(merged.get(name, 0) >= editions[name] for name in consortium.members), "the model is frozen"
+def collecting(uploaders: str = "ab", hospitals: str = "abc", **spec) -> Planner:
+    """Return a second update, which the new data of `uploaders` have just begun."""
+    planner = Planner.with_model(hospitals, **spec)
+    planner.wait(DAY)
+    planner.upload(uploaders)
+    return planner
 
 
-def assert_never_older(consortium: Consortium) -> None:
-    is_fallback = False  # after a withdrawal. The next model may lack a hospital that had to leave with its cohort.
-    for (_, earlier, _), (_, later, _) in pairwise(consortium.aggregator.timeline):
-        if earlier and later:
-            assert later.spec.base_model_ref >= earlier.spec.base_model_ref
-        if earlier and consortium.members.issuperset(earlier.hospitals):
-            editions = (consortium.editions_in(earlier) if is_fallback else {}) | consortium.editions_in(later)
-            assert all(editions[name] >= edition for name, edition in consortium.editions_in(earlier).items())
-        is_fallback = bool(earlier) and not consortium.members.issuperset(earlier.hospitals)
-
-
-def assert_only_final_models(consortium: Consortium) -> None:
-    results = [
-        (update.number, version)
-        for _, version, update in consortium.aggregator.timeline
-        if version and update and update.replaces_final_model and version.status.ready_at > update.started_at
-        if update.stage is not Stage.MERGING or not version.has_final_head  # late work on the previous model
+def test_update_collects_retrains_and_evaluates_with_two_merges():
+    planner = Planner(expectedMembers=[*"abc"])
+    steps = []
+    for work in (planner.upload, planner.retrain, planner.evaluate):
+        for hospital in "abc":
+            work(hospital)
+            steps.append(f"{planner.update.step} {planner.awaited}")
+    assert steps == [
+        *("Collecting bc", "Collecting c"),
+        *("Retraining abc", "Retraining bc", "Retraining c"),
+        *("Evaluating abc", "Evaluating bc", "Evaluating c"),
+        "Ended ",
     ]
-    assert all(version.has_final_head for _, version in results)
-    assert max(Counter(number for number, _ in results).values(), default=0) <= 1, "an update serves two models"
+    assert planner.merges == ["a-1 b-1 c-1", "a-2 b-2 c-2"]
+    assert (planner.update.outcome, planner.status.served_version) == (Outcome.SERVED, planner.newest.name)
 
 
-@pytest.mark.parametrize("seed", [*SEEDS, *HARD_SEEDS])
-def test_new_images_of_every_hospital_reach_clients(seed):
-    consortium = grow(seed)
-    assert_never_older(consortium)
-    assert_only_final_models(consortium)
-    assert_promises(consortium)
+@pytest.mark.parametrize("most", [0, 1, 3])
+def test_generations_most_is_the_number_of_retrainings(most):
+    assert len(Planner.with_model(generations={"most": most}).merges) == 1 + most
 
 
-def test_model_freezes_without_updates():
-    with pytest.raises(AssertionError, match="the model is frozen"):
-        [grow(seed, plans_updates=False) for seed in range(20)]
+def test_nobody_retrains_from_a_merge_below_generations_min_hospitals():
+    assert retraining(generations={"minHospitals": 4}).update.step is EVALUATING
 
 
-@pytest.mark.parametrize(("period", "max_age"), [(None, 45), (WEEK, 65)])
-def test_monthly_min_interval_bounds_the_cost_of_a_year(period, max_age):
-    year = run_year(2, period, MONTHLY)
-    assert 10 <= year.models <= 13
-    assert year.trainings <= 30
-    assert year.age_days <= max_age
+def test_order_of_uploads_does_not_change_the_version():
+    def last_model(order: str):
+        planner = Planner(expectedMembers=[*"abc"])
+        for work, hospital in itertools.product((planner.upload, planner.retrain), order):
+            planner.wait(HOUR)
+            work(hospital)
+        return planner.newest
+
+    assert last_model("abc").spec == last_model("cab").spec
 
 
-def test_new_images_wait_for_the_min_interval_and_only_older_agents_train_meanwhile():
-    consortium = founded(**MONTHLY)
-    consortium.agents["b"].knows_updates = False
-    consortium.send_new_data("a", "b")
-    consortium.run(27 * DAY)
-    assert consortium.trainings == {"a": 2, "b": 3, "c": 2}
-    assert status(consortium).endswith("next update can begin at 2030-01-31 00:30:00Z, with the waiting uploads of b")
-    consortium.run(2 * DAY)
-    assert consortium.editions_in(consortium.served) == {"a": 2, "b": 2, "c": 1}
+def test_version_lists_each_hospitals_real_training():
+    training = Training(epochs=4, steps=28, learning_rate=5e-5, noise=0.08)
+    first = vector("a")
+    planner = Planner(expectedMembers=[*"ab"])
+    planner.change(first.model_copy(update={"spec": first.spec.model_copy(update={"training": training})}), vector("b"))
+    planner.retrain("ab")
+    trainings = {entry.data_vector: entry.training for entry in planner.newest.spec.inputs}
+    assert (trainings["a-1"], trainings["b-1"]) == (training, None)
 
 
-def test_joining_withdrawing_and_moving_do_not_wait_for_the_min_interval():
-    consortium = founded(**MONTHLY)
-    consortium.send_new_data("d")
-    consortium.run(2 * DAY)
-    assert consortium.served.hospitals == ("a", "b", "c", "d")
-    consortium.withdraw("a")
-    consortium.run(2 * DAY)
-    assert_served(consortium, consortium.editions)
-    consortium.move()
-    consortium.run(2 * DAY)
-    assert_served(consortium, consortium.editions)
+# --- Whom a step awaits
 
 
-def test_update_collects_until_the_slowest_member_has_answered():
-    consortium = founded(generations=MONTHLY["generations"])
-    consortium.offline.add("c")
-    consortium.send_new_data("a", "b")
-    consortium.run(WEEK)
-    assert status(consortium).endswith("is collecting first vectors, and waits until 2030-01-11 00:30:00Z for c")
-    models = len(consortium.aggregator.timeline)
-    consortium.send_new_data("c")
-    consortium.run(DAY)
-    assert consortium.editions_in(consortium.served, 1) == dict.fromkeys("abc", 2)
-    assert len(consortium.aggregator.timeline) == models + 1
+def test_members_are_the_known_hospitals_unless_the_policy_lists_them():
+    planner = collecting(expectedMembers=None)
+    planner.report("e", failure="")
+    assert planner.awaited == "ce"
+    planner.edit(expectedMembers=[*"abd"])
+    assert planner.awaited == "d"
 
 
-def test_no_time_limit_merges_a_single_vector():
-    consortium = founded("ab")
-    versions = set(consortium.aggregator.versions)
-    consortium.offline.add("b")
-    consortium.send_new_data("a")
-    consortium.run(3 * MAX_STALL)
-    assert set(consortium.aggregator.versions) == versions
+def test_member_with_nothing_new_is_not_awaited():
+    planner = collecting()
+    planner.report("c", answered=planner.update.number - 1)
+    assert planner.awaited == "c"
+    planner.have_nothing_new("c")
+    assert planner.merges[-1] == "a-3 b-3 c-1"
 
 
-def test_vector_without_a_cohort_is_not_replaced_daily():
-    consortium = founded("ab", **MONTHLY)
-    consortium.offline.add("b")
-    for _ in range(60):
-        consortium.agents["a"].edition += 1
-        consortium.run(DAY)
-    assert consortium.trainings["a"] == 3
+def test_member_without_a_vector_is_awaited_although_its_agent_has_nothing_new():
+    planner = Planner(expectedMembers=[*"abc"])
+    planner.upload("ab")
+    planner.have_nothing_new("c")
+    assert planner.awaited == "c"
 
 
-def test_update_that_the_gate_holds_back_ends():
-    consortium = founded(gate={})
-    consortium.send_new_data("a")
-    consortium.run(timedelta(hours=6))
-    state = consortium.aggregator.state
-    assert (consortium.served, state.update.stage) == (None, Stage.ENDED)
-    assert consortium.editions_in(state.version_to_evaluate, 1)["a"] == 2
+def test_member_whose_new_data_have_waited_for_the_update_is_not_awaited():
+    planner = Planner.with_model(trigger={"minIntervalSeconds": 30 * DAY})
+    planner.upload("ab")
+    planner.wait(30 * DAY)
+    assert (planner.update.number, planner.awaited) == (2, "c")
 
 
-def test_former_base_model_is_no_fallback():
-    consortium = founded("ab")
-    consortium.move()
-    consortium.send_new_data("c")
-    consortium.run()
-    consortium.withdraw("c")
-    assert consortium.served is None
+def test_member_that_has_sent_a_top_up_is_not_awaited():
+    planner = collecting("a", "ab")
+    planner.top_up("b")
+    assert planner.update.step is RETRAINING
 
 
-def test_declined_generation_is_named_and_asked_for_again():
-    consortium = founded("ab", generations={"most": 4})
-    assert status(consortium).endswith(
-        "to train generation 4: a (training.max_generation), b (training.max_generation)"
-    )
-    assert consortium.aggregator.state.update.stage is Stage.ENDED
-    for agent in consortium.agents.values():
-        agent.settings = agent_settings(training={"max_generation": 4})
-    consortium.run()
-    assert consortium.served.spec.generation == 4
+@pytest.mark.parametrize(
+    ("step", "refusal", "cause"),
+    [
+        (COLLECTING, {"training_refusal": "training.enabled"}, "training.enabled"),
+        (RETRAINING, {"max_generation": 0}, "training.max_generation"),
+        (EVALUATING, {"evaluation_refusal": "evaluation.enabled"}, "evaluation.enabled"),
+    ],
+)
+def test_member_that_declines_is_named_and_not_awaited(step, refusal, cause):
+    planner = Planner(expectedMembers=[*"abc"])
+    for work in (planner.upload, planner.retrain)[: [*StepName].index(step)]:
+        work("abc")
+    planner.report("c", **refusal)
+    if step is COLLECTING:
+        planner.upload("a")
+    assert (planner.update.step, planner.update.declined) == (step, {"c": cause})
+    assert "c" not in planner.awaited
 
 
-def test_no_update_waits_for_an_agent_that_declines():
-    consortium = founded()
-    consortium.agents["c"].settings = agent_settings(evaluation={"enabled": False})
-    consortium.send_new_data("a")
-    consortium.run(timedelta(hours=3))
-    assert consortium.editions_in(consortium.served, 1)["a"] == 2
-    assert f"declined to evaluate {consortium.served.name}: c (evaluation.enabled)" in status(consortium)
+def test_hospital_that_declines_a_retraining_is_still_asked_so_that_it_can_change_its_mind():
+    planner = retraining()
+    planner.report("c", retraining_refusal="training.retrain")
+    assert planner.asked == "abc"
 
 
-def test_condition_names_a_hospital_that_stays_away_for_eight_updates():
-    consortium = founded()
-    consortium.offline.add("c")
-    reasons = []
-    for _ in range(8):
-        consortium.send_new_data("a")
-        consortium.run()
-        condition = with_policy_status(consortium.aggregator.state, consortium.aggregator.now).condition("Company")
-        reasons.append(condition.reason)
-    assert reasons == [*7 * ["Kept"], "Estimable"]
-    assert "replaced: c (" in condition.message
-    assert "c" in consortium.served.hospitals
+def test_member_that_has_reported_without_results_is_not_awaited():
+    planner = retraining(generations={"most": 0})
+    planner.report("c", last_evaluated=planner.update.version)
+    assert planner.awaited == "ab"
+
+
+def test_quarantined_member_is_neither_awaited_nor_asked():
+    planner = Planner(expectedMembers=[*"abcd"], trigger={"minHospitals": 3})
+    planner.outliers = {"d-1", "c-2"}
+    planner.upload("abcd")
+    planner.retrain("abc")
+    assert (planner.merges, planner.update.step, planner.awaited) == (["a-1 b-1 c-1"], EVALUATING, "ab")
+
+
+def test_quarantined_retraining_excuses_a_member_only_from_that_update():
+    planner = retraining()
+    planner.outliers = {"c-2"}
+    planner.retrain("abc")
+    planner.evaluate("ab")
+    planner.wait(DAY)
+    planner.upload("ab")
+    assert planner.awaited == "c"
+
+
+def test_member_that_has_withdrawn_is_not_awaited():
+    planner = Planner(expectedMembers=[*"abcde"])
+    planner.upload("ac")
+    planner.withdraw("c")
+    planner.report("d", evaluation_refusal=Cause.WITHDRAWAL)
+    assert planner.awaited == "be"
+
+
+def test_member_that_has_rejoined_is_awaited_again():
+    planner = retraining()
+    planner.report("c", evaluation_refusal=Cause.WITHDRAWAL)
+    assert planner.awaited == "abc"
+
+
+def test_retraining_asks_the_hospitals_in_the_merge_and_awaits_the_members_among_them():
+    planner = Planner(expectedMembers=[*"abd"])
+    planner.upload("abc")
+    planner.wait(10 * DAY)
+    assert (planner.asked, planner.awaited) == ("abc", "ab")
+    assert planner.status.training.hospitals["a"] == 1, "its last sequence"
+
+
+# --- Deadlines
+
+
+def test_each_step_goes_on_without_an_absent_member_at_its_deadline():
+    planner = collecting(generations={"waitSeconds": 5 * HOUR})
+    for step, work in ((COLLECTING, len), (RETRAINING, planner.retrain), (EVALUATING, planner.evaluate)):
+        work("ab")
+        planner.wait(5 * HOUR - 1)
+        assert (planner.update.step, planner.awaited) == (step, "c")
+        assert planner.update.waits_until == at(planner.seconds + 1)
+        planner.wait(1)
+    assert planner.update.outcome is Outcome.SERVED
+
+
+def test_absent_hospitals_earlier_vectors_stay_in_the_model():
+    planner = collecting()
+    planner.wait(DAY)
+    planner.retrain("ab")
+    planner.wait(DAY)
+    assert planner.merges[-2:] == ["a-3 b-3 c-1", "a-4 b-4 c-2"]
+    assert {"a-1", "b-1"} <= set(planner.newest.spec.replaced), "c-2 depends on them, so their withdrawal revokes it"
+
+
+def test_step_outlasts_its_deadline_until_it_has_min_hospitals():
+    planner = retraining("abcd", trigger={"minHospitals": 3})
+    planner.retrain("ab")
+    planner.wait(20 * DAY)
+    assert (planner.update.step, planner.update.missing_vectors) == (RETRAINING, 1)
+    planner.retrain("c")
+    assert planner.update.step is EVALUATING
+
+
+def test_enough_is_counted_after_quarantine():
+    planner = Planner(expectedMembers=[*"abc"], trigger={"minHospitals": 3})
+    planner.outliers = {"c-1"}
+    planner.upload("abc")
+    planner.wait(100 * DAY)
+    assert (planner.merges, planner.update.step, planner.update.missing_vectors) == ([], COLLECTING, 1)
+
+
+def test_evaluating_ends_at_its_deadline_without_any_result():
+    planner = retraining(generations={"most": 0})
+    planner.wait(DAY)
+    assert planner.update.outcome is Outcome.SERVED
+
+
+def test_step_that_began_under_a_clock_in_the_future_does_not_wait():
+    planner = Planner.with_model()
+    planner.wait(365 * DAY)
+    planner.upload("ab")
+    planner.seconds = DAY
+    planner.change()
+    assert planner.update.step is RETRAINING
+
+
+def test_first_model_without_expected_members_waits_for_the_quiet_period():
+    planner = Planner(trigger={"quietPeriodSeconds": 60})
+    planner.report("z", failure="")
+    planner.upload("a")
+    planner.wait(30 * DAY)
+    planner.upload("b")
+    planner.wait(59)
+    assert (planner.merges, planner.awaited) == ([], "")
+    planner.wait(1)
+    assert planner.merges == ["a-1 b-1"]
+
+
+def test_stream_of_uploads_delays_the_first_model_by_max_wait_seconds():
+    planner = Planner(trigger={"quietPeriodSeconds": 60, "maxWaitSeconds": 120})
+    for hospital in "abcbc":
+        planner.upload(hospital)
+        planner.wait(50)
+    assert planner.merges == ["a-1 b-2 c-1"]
+
+
+def test_quiet_period_applies_again_after_a_quarantine_left_too_few():
+    planner = Planner()
+    planner.outliers = {"b-1"}
+    planner.upload("ab")
+    planner.wait(DAY)
+    planner.upload("c")
+    assert planner.update.waits_until == at(DAY + 60)
+
+
+@pytest.mark.parametrize(("wait_days", "days"), [(1, 10), (12, 12)])
+def test_first_model_waits_for_expected_members_ten_days_after_it_has_enough(wait_days, days):
+    planner = Planner(expectedMembers=[*"abcd"], generations={"waitSeconds": wait_days * DAY})
+    for hospital in "abc":
+        planner.wait(3 * DAY)
+        planner.upload(hospital)
+    assert planner.update.waits_until == at((6 + days) * DAY)
+    planner.wait((days - 3) * DAY)
+    assert planner.merges == ["a-1 b-1 c-1"]
+
+
+def test_collecting_ends_as_soon_as_it_has_enough_if_a_withdrawal_leaves_no_model():
+    planner = Planner.with_model("abcd")
+    planner.withdraw("d")
+    planner.top_up("a")
+    planner.top_up("b")
+    assert planner.merges[-1] == "a-3 b-3 c-1"
+
+
+def test_collecting_waits_as_usual_if_a_withdrawal_leaves_an_older_model():
+    planner = Planner.with_model()
+    planner.upload("abd")
+    planner.have_nothing_new("c")
+    planner.withdraw("d")
+    planner.upload("ab")
+    assert (planner.update.step, planner.awaited) == (COLLECTING, "c")
+
+
+def test_collecting_waits_as_usual_while_the_gate_holds_every_model():
+    assert collecting(gate={}).awaited == "c"
+
+
+# --- What comes late
+
+
+def test_newer_vector_replaces_the_older_until_the_step_ends():
+    planner = Planner(expectedMembers=[*"ab"])
+    planner.upload("a")
+    planner.upload("a")
+    planner.upload("b")
+    assert planner.merges == ["a-2 b-1"]
+
+
+def test_vector_that_arrives_during_the_merge_waits_for_the_next_update():
+    planner = Planner(expectedMembers=[*"ab"], generations={"most": 0})
+    planner.ends_jobs = False
+    planner.upload("ab")
+    planner.upload("c")
+    planner.ends_jobs = True
+    planner.change(running=frozenset())
+    assert planner.merges == ["a-1 b-1"]
+    planner.wait(HOUR)
+    planner.evaluate("ab")
+    assert (planner.update.number, planner.update.delivered) == (2, ("c",))
+
+
+def test_merge_whose_job_is_stuck_gives_way_to_a_newer_vector():
+    planner = Planner(expectedMembers=[*"ab"])
+    planner.ends_jobs = False
+    planner.upload("ab")
+    stuck = planner.update.pending_version
+    planner.change(troubles={stuck: ("Unschedulable", "no node takes it")})
+    assert planner.update.pending_version == stuck
+    planner.ends_jobs = True
+    planner.upload("a")
+    assert (planner.merges, planner.state.by_name[stuck].status.phase) == (["a-2 b-1"], Phase.SUPERSEDED)
+
+
+def test_merge_that_loses_a_vectors_file_goes_on_without_it():
+    planner = Planner(expectedMembers=[*"ab"])
+    planner.ends_jobs = False
+    planner.upload("abc")
+    planner.ends_jobs = True
+    planner.change(without_file(planner.vector("c-1")))
+    assert planner.merges == ["a-1 b-1"]
+
+
+def test_retrained_vector_of_a_hospital_outside_the_merge_is_left_out():
+    planner = retraining()
+    planner.retrain("abcd")
+    assert planner.merges[-1] == "a-2 b-2 c-2"
+
+
+def test_vector_that_was_retrained_from_a_revoked_model_is_left_out():
+    planner = Planner.with_model("abcd")
+    planner.withdraw("d")
+    planner.upload("ab")
+    planner.retrain("ab")
+    planner.wait(DAY)
+    assert planner.merges[-1] == "a-4 b-4"
+
+
+# --- Skipped retrainings and failed merges
+
+
+@pytest.mark.parametrize("trigger", [{"minHospitals": 3}, {"minHospitals": 2}], ids=["minHospitals", "cohort"])
+def test_retraining_that_cannot_get_enough_is_skipped_at_once(trigger):
+    is_first = trigger["minHospitals"] == 3
+    planner = retraining(trigger=trigger) if is_first else collecting("abc")
+    planner.report("c" if is_first else "bc", retraining_refusal="training.retrain")
+    assert (planner.update.step, planner.newest.spec.generation, planner.newest.status.is_last) == (EVALUATING, 0, True)
+
+
+def test_retraining_that_lacks_enough_is_skipped_after_35_days():
+    planner = retraining()
+    planner.retrain("a")
+    planner.wait(35 * DAY - 1)
+    assert planner.update.step is RETRAINING
+    planner.wait(1)
+    assert (planner.update.step, planner.merges) == (EVALUATING, ["a-1 b-1 c-1"])
+
+
+def test_retraining_whose_job_fails_is_skipped():
+    planner = retraining()
+    planner.failing = {1}
+    planner.finish("abc")
+    assert (planner.update.outcome, planner.state.served.spec.generation) == (Outcome.SERVED, 0)
+
+
+def test_update_ends_if_its_first_merge_fails():
+    planner = Planner(expectedMembers=[*"abc"])
+    planner.failing = {0}
+    planner.upload("abc")
+    assert (planner.update.number, planner.update.outcome) == (1, Outcome.FAILED)
+
+
+def test_suspended_policy_merges_nothing_and_asks_for_no_top_up():
+    planner = collecting("a")
+    planner.edit(suspend=True)
+    planner.have_nothing_new("bc")
+    assert planner.status.training is None
+    planner.upload("b")
+    assert planner.update.step is COLLECTING
+    planner.edit(suspend=False)
+    assert planner.update.step is RETRAINING
+
+
+def test_nothing_is_merged_until_hospitals_could_replay_their_withdrawals():
+    planner = Planner(expectedMembers=[*"ab"])
+    planner.change(replay_grace_until=at(180))
+    planner.upload("ab")
+    assert planner.state.versions == ()
+    planner.wait(180)
+    assert planner.merges == ["a-1 b-1"]
+
+
+# --- What clients get
+
+
+def test_each_merge_is_served_as_interim_until_the_first_update_ends():
+    planner = retraining()
+    assert planner.state.served.status.is_interim
+    planner.change(versions_with_thresholds=frozenset({planner.newest.name}))
+    planner.retrain("abc")
+    assert (planner.state.served.spec.generation, planner.state.served.status.is_interim) == (1, True)
+    planner.evaluate("abc")
+    assert not any(version.status.is_interim for version in planner.state.versions)
+
+
+def test_gate_forbids_interim_models():
+    assert retraining(gate={}).state.served is None
+
+
+def test_finished_model_is_replaced_only_by_a_last_model():
+    planner = collecting("abc")
+    assert planner.state.served is planner.state.merges[1]
+    planner.retrain("abc")
+    assert planner.state.served is planner.newest
+
+
+def test_parent_model_is_served_once_the_finished_model_is_revoked():
+    planner = collecting("abc")
+    planner.withdraw("a", "a-1", "a-2")
+    assert (planner.state.served, planner.update.number) == (planner.newest, 2)
+
+
+def test_hospitals_evaluate_only_last_models_until_there_is_a_newer_one():
+    planner = retraining()
+    assert versions_to_evaluate(planner.state.versions) == []
+    planner.finish("abc")
+    first = planner.newest
+    planner.change(versions_with_thresholds=frozenset({first.name}))
+    planner.upload("abc")
+    assert versions_to_evaluate(planner.state.versions) == [first]
+    planner.retrain("abc")
+    assert versions_to_evaluate(planner.state.versions) == [planner.newest, first], "the gate may compare them"
+
+
+def test_last_model_is_served_when_it_gets_thresholds_after_its_update():
+    planner = collecting("abc")
+    planner.change(versions_with_thresholds=frozenset({planner.state.served.name}))
+    planner.finish("abc")
+    assert planner.update.outcome is Outcome.HELD_BACK
+    planner.change(versions_with_thresholds=frozenset(planner.state.by_name))
+    assert (planner.update.outcome, planner.state.served) == (Outcome.SERVED, planner.newest)
+
+
+def test_clients_keep_the_former_base_model_until_each_member_in_it_has_moved():
+    planner = Planner.with_model("abcd", generations={"most": 0})
+    former = planner.newest.name
+    planner.edit(expectedMembers=[*"abce"])
+    planner.move()
+    planner.upload("ab")
+    planner.wait(DAY)
+    planner.evaluate("ab")
+    planner.wait(DAY)
+    assert (planner.update.outcome, planner.status.served_version) == (Outcome.HELD_BACK, former)
+    planner.upload("ac")
+    planner.wait(DAY)
+    assert planner.state.served.hospitals == ("a", "b", "c")
+    assert planner.state.by_name[former].status.phase is Phase.SUPERSEDED, "so that clients cannot fall back to it"
+
+
+def test_move_awaits_the_hospitals_of_the_served_model():
+    planner = Planner.with_model(expectedMembers=None)
+    planner.move()
+    planner.upload("ab")
+    assert planner.awaited == "c"
+
+
+def test_nothing_is_trained_or_merged_for_a_retired_base_model():
+    planner = retraining()
+    planner.change(base=replace(BASE, is_retired=True))
+    planner.upload("abcd")
+    assert (planner.update.number, planner.update.outcome, planner.status.training) == (1, Outcome.ABANDONED, None)
+    assert planner.status.served_version == planner.newest.name
+
+
+# --- When hospitals should send new images
+
+
+def test_hospital_that_has_delivered_keeps_its_images_until_the_update_has_ended():
+    planner = collecting()
+    assert planner.status.keeping_images == ("a", "b")
+    planner.have_nothing_new("c")
+    assert planner.status.keeping_images == ("a", "b", "c")
+    planner.finish("abc")
+    assert planner.status.keeping_images == ()
+
+
+@pytest.mark.parametrize(("trigger", "keeping"), [({}, ()), ({"minIntervalSeconds": DAY}, ("a",))])
+def test_hospitals_may_add_images_while_a_first_model_collects_unless_updates_are_paced(trigger, keeping):
+    planner = Planner(trigger=trigger)
+    planner.upload("a")
+    assert planner.status.keeping_images == keeping
+
+
+def test_hospital_that_missed_the_collection_may_send_one_vector_after_retraining():
+    planner = collecting(trigger={"minIntervalSeconds": DAY}, generations={"waitSeconds": HOUR})
+    planner.wait(HOUR)
+    assert "c" in planner.status.keeping_images
+    planner.finish("abc")
+    assert planner.status.keeping_images == ("a", "b")
+    planner.upload("c")
+    assert "c" in planner.status.keeping_images
+
+
+def test_hospitals_may_correct_their_images_after_a_failed_merge():
+    planner = Planner(expectedMembers=[*"ab"], trigger={"minIntervalSeconds": DAY})
+    planner.failing = {0}
+    planner.upload("ab")
+    assert planner.status.keeping_images == ()
