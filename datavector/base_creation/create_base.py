@@ -103,7 +103,7 @@ def create_base(
     DEFAULT_RECIPE.with_options(options)  # rejects invalid values before a download
 
     input_options = cast(
-        InputOptions, {key: value for key, value in options.items() if key in InputOptions.__annotations__}
+        InputOptions, {key: value for key, value in options.items() if key not in RecipeOptions.__annotations__}
     )
     request = _Request(architecture, Classes(classes), weights, licence, size, seed, input_options)
     backbone = _prepare_timm(request, model_args or {}) if is_timm(architecture) else _prepare_builtin(request)

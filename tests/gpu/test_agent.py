@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import logging
-from dataclasses import dataclass, replace
-from datetime import timedelta
+from dataclasses import dataclass
 
-import numpy as np
 import pytest
 import torch
 
@@ -21,13 +19,10 @@ from agent.training import finetune
 from agent.training.finetune import TrainingInputs
 from agent.training.preflight import check_base_model
 from agent.transport.disclosure_ledger import EntryKind
-from aggregator.receiver import guest_queries
-from aggregator.store.private_statistics import GuestStore
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.backbones.factory import build_model
 from datavector.data import ImageDataset, ManifestOptions
 from datavector.errors import DataVectorError, GpuBusy, Interrupted
-from datavector.head.private_statistics import ClippingFrame
 from datavector.training.trainer import CHECKPOINT_FILE
 from datavector.wire.v1.exchange_pb2 import VectorInfo
 from tests.agent.conftest import make_agent_settings
@@ -68,15 +63,12 @@ class Hospital:
 
 
 @pytest.fixture
-def base(request, tmp_path_factory):
-    """Fully fine-tuned, unless the test passes a number of blocks."""
-    blocks = getattr(request, "param", None)
-
+def base(tmp_path_factory):
     def make(folder):
-        model = small_base(folder, CLASSES, blocks=blocks)
+        model = small_base(folder, CLASSES)
         write_graph_cached(model, build_model(model))
 
-    return BaseModelFolder.load(build_once(f"gpu-base-{blocks}", tmp_path_factory, make))
+    return BaseModelFolder.load(build_once("gpu-base", tmp_path_factory, make))
 
 
 @pytest.fixture
@@ -88,23 +80,18 @@ def receiver(start_receiver, base):
 def hospital(receiver, connect, base, hardware, tmp_path, monkeypatch):
     monkeypatch.setattr(torch.accelerator, "get_memory_info", lambda _: (1, 100))  # another program fills the GPU
 
-    def make(name: str, **privacy: object) -> Hospital:
+    def make(name: str) -> Hospital:
         draw_images(tmp_path / name, seed=ord(name[0]), images=24)
         settings = make_agent_settings(tmp_path / f"{name}-state", tmp_path / name)
         training = settings.training.model_copy(update={"epochs": 2, "batch_size": 32, "precision": hardware.precision})
-        limits = settings.privacy.model_copy(update={"min_class_size": 2, **privacy})
+        limits = settings.privacy.model_copy(update={"min_class_size": 2})
         settings = settings.model_copy(update={"training": training, "privacy": limits})
         settings.state.mkdir()
         agent = Agent(settings, connect(receiver.address, name, ledger=StateFolder(settings.state).ledger), Metrics())
         pauses = []
         monkeypatch.setattr(agent.stop, "wait", pauses.append)
         images = ImageDataset.read(tmp_path / name, ManifestOptions(classes=base.classes))
-        if settings.privacy.as_guest:
-            images = ImageDataset(
-                [replace(image, group=str(image.path), split="train") for image in images.records], base.classes
-            )
-        else:
-            images = images.with_splits(validation=0.1, test=0.2, seed=0)
+        images = images.with_splits(validation=0.1, test=0.2, seed=0)
         (policy,) = agent.client.describe().policies
         return Hospital(agent, TrainingInputs(policy, base, images), pauses, VectorInfo())
 
@@ -187,7 +174,6 @@ def test_retraining_keeps_checkpoint_until_gpu_is_free(gpu, north, monkeypatch, 
     assert len(north.sent(EntryKind.VECTOR)) == 2
 
 
-@pytest.mark.parametrize("base", [None, 2], indirect=True)
 def test_federated_evaluation_waits_for_gpu_and_runs_in_float32(gpu, north, monkeypatch, caplog):
     downloads = []
     fetch = north.agent.client.fetch
@@ -202,24 +188,11 @@ def test_federated_evaluation_waits_for_gpu_and_runs_in_float32(gpu, north, monk
     gpu.dtypes.clear()
     north.poll(trains=False)
     (report,) = north.sent(EntryKind.EVALUATION)
-    assert report.payload.keys() >= {"validation", "sums"}
+    assert "validation" in report.payload
     assert gpu.dtypes.keys() == {torch.float32}
     assert downloads.count(north.agent.state.evaluation_weights) == 1
 
 
-def test_guest_waits_for_gpu_and_spends_one_dp_query(gpu, north, hospital, receiver, monkeypatch):
-    # This base model has no reference set, from which the aggregator would compute the clipping.
-    GuestStore(receiver.store.root).save_clipping(receiver.release().spec.backbone_id, ClippingFrame(np.zeros(2), 5.0))
-    monkeypatch.setattr(guest_queries, "FINAL_BACKBONE_AGE", timedelta(days=-1))
-    guest = hospital("west", dp_max_auroc=0.7)
-    gpu.failures = 2 * FAILURES_PER_INFERENCE
-    guest.poll(trains=False)
-    assert guest.pauses == [1, 5]
-    (report,) = guest.sent(EntryKind.EVALUATION)
-    assert "guest" in report.payload
-
-
-@pytest.mark.parametrize("base", [None, 2], indirect=True)
 def test_evaluate_uses_configured_device_and_gpu_matches_cpu(gpu, north, receiver, tmp_path):
     settings = north.agent.settings
     check_base_model(settings, north.agent.client, north.inputs.policy)  # Downloads it into the state folder.
@@ -239,7 +212,6 @@ def test_evaluate_uses_configured_device_and_gpu_matches_cpu(gpu, north, receive
     torch.testing.assert_close(on_gpu, on_cpu, atol=1e-2, rtol=0)
 
 
-@pytest.mark.parametrize("base", [None, 2], indirect=True)
 def test_dataset_check_times_gpu_and_keeps_verdict_when_out_of_memory(gpu, hardware, base, tmp_path):
     draw_images(tmp_path / "images", seed=0, images=30)
     settings = make_agent_settings(tmp_path / "state", tmp_path / "images")

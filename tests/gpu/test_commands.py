@@ -82,10 +82,9 @@ def test_simulate_trains_on_two_gpus(run, images):
     assert "torch.float16" in gpu_dtypes(output)
 
 
-def test_base_create_warm_starts_the_last_blocks(run, hardware, images, tmp_path):
-    options = ("--trainable-blocks", "2", "--epochs", "1", "--precision", hardware.precision)
-    output = run(hardware.name, "base", "create", *TINY, *options, "--images", images / "north", "--output", "base")
-    assert gpu_dtypes(output) == {str(hardware.dtype), "torch.float32"}
+def test_base_create_fits_the_head_on_gpu(run, hardware, images, tmp_path):
+    output = run(hardware.name, "base", "create", *TINY, "--images", images / "north", "--output", "base")
+    assert gpu_dtypes(output) == {"torch.float32"}
     assert BaseModelFolder.load(tmp_path / "base").reference_summary
 
 

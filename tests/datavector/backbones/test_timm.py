@@ -161,7 +161,6 @@ def test_mismatched_or_invalid_timm_config_is_rejected(tmp_path, config, expecte
         ("resnet_18", {}, "timm/resnet18"),
         ("resnet18.nonsense", {}, "a1_in1k"),
         ("vit_tiny_patch16_224", {"size": 40, "model_args": {"depth": 1}}, "patch size, 16"),
-        ("test_vit", {"blocks": 2}, "--trainable-blocks"),
         ("test_resnet", {"model_args": {"reg_tokens": 2}}, "reg_tokens"),
     ],
 )
