@@ -14,7 +14,8 @@ from datavector.base_creation.create_base import NetworkOptions, create_base
 from datavector.base_creation.trace_base_model import OPSET, write_graph
 from datavector.base_creation.warm_start import (
     read_labelled_images,
-    read_reference_set,
+    read_labelled_split,
+    to_reference_set,
     warm_start_base,
     with_consent_option,
 )
@@ -59,8 +60,8 @@ def create_and_warm_start(
         with work_folder(output) as folder:
             initial = create_base(Path(folder), classes=manifest_options.classes, seed=seed, **network_options)
             with progress("decoding images") as on_progress:
-                reference = read_reference_set(images, manifest_options, initial.input, progress=on_progress)
-            base = warm_start_base(initial, reference, output, device=chosen_device)
+                decoded = read_labelled_split(images, manifest_options, initial.input, progress=on_progress)
+            base = warm_start_base(initial, to_reference_set(decoded), output, device=chosen_device)
     write_graph(base, build_model(base), opset=opset)
     return base
 

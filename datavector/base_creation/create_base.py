@@ -143,8 +143,8 @@ def save_backbone(
             f"{backbone.architecture} has no linear head with a bias, which hospitals could share",
             remedy="create a base model with another --architecture",
         )
-    num_features = tensors[f"{head}.weight"].shape[1]
-    tensors[f"{head}.weight"], tensors[f"{head}.bias"] = random_head(classes, num_features, seed).to_network()
+    shared_head = random_head(classes, tensors[f"{head}.weight"].shape[1], seed)
+    tensors |= {f"{head}.weight": shared_head.weight, f"{head}.bias": shared_head.bias}
     if backbone.architecture in DINOV2_CONFIGS:
         trained = dinov2.trainable_modules(DINOV2_CONFIGS[backbone.architecture])
     else:

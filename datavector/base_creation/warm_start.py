@@ -12,7 +12,7 @@ from datavector.artifacts.base_model import BaseModelFolder, Input
 from datavector.artifacts.reference_images import MIN_REFERENCE_IMAGES, ReferenceImages, save_reference
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.backbones.factory import build_model
-from datavector.data import ImageDataset, ManifestOptions, check_decoded_images
+from datavector.data import DecodedImages, ImageDataset, ManifestOptions, check_decoded_images
 from datavector.data.linked_patients import join_patients, restore_patients, without_leaks
 from datavector.errors import DataError
 from datavector.evaluation.classification import accuracy, balanced_accuracy
@@ -64,10 +64,10 @@ def with_consent_option(message: str) -> str:
     return message
 
 
-def read_reference_set(
+def read_labelled_split(
     source: Path, options: ManifestOptions, input: Input, *, progress: ProgressCallback | None = None
-) -> ReferenceImages:
-    """Read, decode and check the labelled images of a folder or manifest, and hold some out."""
+) -> DecodedImages:
+    """Read, decode and check the labelled images of a folder or manifest, and hold some out of the split "train"."""
     listed = replace(read_labelled_images(source, options), notes=()).identified(input)
     listed = without_leaks(listed, held_out=("val", "test"))
     for note in listed.notes:
@@ -77,6 +77,10 @@ def read_reference_set(
     # All held-out images test the model, also those marked "val".
     records = [record if record.split == "train" else replace(record, split="test") for record in dataset]
     check_decoded_images(replace(dataset, records=records), [decoded], input, max_unusable=MAX_UNUSABLE)
+    return decoded
+
+
+def to_reference_set(decoded: DecodedImages) -> ReferenceImages:
     is_held_out = np.array([record.split != "train" for record in decoded.records])
     first_sample_of: dict[str | int, int] = {}  # a sample without a known patient is its own
     patients = np.array(

@@ -229,7 +229,7 @@ def _print_summary(output: Path, base: BaseModelFolder) -> None:
 
 @base_app.command("graph")
 def base_graph(folder: Annotated[Path, typer.Argument(help="Folder of a base model.")]) -> None:
-    """Add graph.onnx, which merging requires, to a base model from an older version."""
+    """Write a base model's graph.onnx again, if it was lost. Merging requires it."""
     from datavector.artifacts.base_model import BaseModelFolder
     from datavector.backbones.factory import build_model
     from datavector.base_creation.trace_base_model import write_graph

@@ -15,7 +15,7 @@ from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, DISTRIBUTED_FILES
 from datavector.artifacts.reference_images import MAX_REFERENCE_SAMPLES, ReferenceImages, load_reference, save_reference
 from datavector.backbones.factory import build_model, export_tensors
 from datavector.base_creation import create_and_warm_start
-from datavector.base_creation.warm_start import read_reference_set, warm_start_base
+from datavector.base_creation.warm_start import read_labelled_split, to_reference_set, warm_start_base
 from datavector.data import ManifestOptions
 from datavector.errors import BaseModelError, DataError, UsageError
 from datavector.training.inference import run_inference
@@ -34,9 +34,13 @@ def images(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
+def read_reference_set(source: Path, base: BaseModelFolder) -> ReferenceImages:
+    return to_reference_set(read_labelled_split(source, ManifestOptions(classes=CLASSES), base.input))
+
+
 @pytest.fixture(scope="module")
 def warm_base(base: BaseModelFolder, images: Path, tmp_path_factory: pytest.TempPathFactory) -> BaseModelFolder:
-    reference = read_reference_set(images, ManifestOptions(classes=CLASSES), base.input)
+    reference = read_reference_set(images, base)
     return warm_start_base(base, reference, tmp_path_factory.mktemp("warm"))
 
 
@@ -58,9 +62,7 @@ def test_warm_started_base_records_image_counts_and_held_out_accuracy(warm_base,
 
 def test_reference_images_are_stored_with_mode_0600_and_not_distributed(warm_base, images):
     reference = load_reference(warm_base)
-    np.testing.assert_equal(
-        vars(reference), vars(read_reference_set(images, ManifestOptions(classes=CLASSES), warm_base.input))
-    )
+    np.testing.assert_equal(vars(reference), vars(read_reference_set(images, warm_base)))
     assert (warm_base.path / REFERENCE_FILE).stat().st_mode & 0o777 == 0o600
     assert REFERENCE_FILE not in DISTRIBUTED_FILES  # hospitals can fetch only these
     assert sorted(path.name for path in warm_base.path.iterdir()) == sorted((*DISTRIBUTED_FILES, REFERENCE_FILE))
@@ -82,7 +84,7 @@ def test_reference_set_knows_which_samples_are_of_one_patient(base, images, tmp_
     rows = [f"{file},{file.parent.name},P{int(file.stem) % 15}" for file in sorted(images.rglob("*.png"))]
     (tmp_path / "rows.csv").write_text("\n".join(["file,label,patient", *rows]))
     for source, patients in ((tmp_path / "rows.csv", 15), (images, 30)):
-        assert len({*read_reference_set(source, ManifestOptions(classes=CLASSES), base.input).patients}) == patients
+        assert len({*read_reference_set(source, base).patients}) == patients
 
 
 def test_warm_start_holds_out_the_test_split(create_warm_base, images, tmp_path):
@@ -192,7 +194,7 @@ def test_reference_set_that_fails_the_check_is_refused(base, images, tmp_path):
     copy = shutil.copytree(images, tmp_path / "images")
     shutil.copy(min((copy / CLASSES[0]).iterdir()), copy / CLASSES[1] / "copy.png")
     with pytest.raises(DataError, match="1 image has two labels"):
-        read_reference_set(copy, ManifestOptions(classes=CLASSES), base.input)
+        read_reference_set(copy, base)
 
 
 def test_reference_patient_who_trains_and_is_held_out_is_refused(base, images, tmp_path):
@@ -200,4 +202,4 @@ def test_reference_patient_who_trains_and_is_held_out_is_refused(base, images, t
     rows[:2] = (f"{row.rsplit(',', 2)[0]},torn,{split}" for row, split in zip(rows, ("train", "val"), strict=False))
     (tmp_path / "rows.csv").write_text("\n".join(["file,label,patient,split", *rows]))
     with pytest.raises(DataError, match="1 patient has images in both"):
-        read_reference_set(tmp_path / "rows.csv", ManifestOptions(classes=CLASSES), base.input)
+        read_reference_set(tmp_path / "rows.csv", base)
