@@ -9,12 +9,11 @@ import pytest
 from agent.data import training_history
 from agent.transport import disclosure_ledger, offline_spool
 from aggregator.receiver import offline
-from aggregator.store import inbox, private_statistics, updates
+from aggregator.store import inbox, updates
 from datavector import errors
 from datavector.apps.pacs import result_objects, study_spool
 from datavector.artifacts import base_model, reference_images, training_recipe
 from datavector.evaluation import patient_counts, roc
-from datavector.head import ridge
 from datavector.merge import registry
 from datavector.release.graph import parity_probes
 from datavector.release.pages import tripod_checklist
@@ -31,19 +30,17 @@ STORED_FIELDS = {
     offline._ExchangeState: "format taken written answered",
     inbox.View: "policies vectors versions",
     inbox.Withdrawal: "vector hospital base_model_ref digest withdrawn_at only_said",
-    private_statistics.DpQuery: "base_digest sha256 noise",
     base_model.Input: "size mean std values window percentiles fit mirror",
     base_model.Origin: "source licence",
-    reference_images.ReferenceImages: "images labels held_out sizes",
-    training_recipe.Augmentation: "degrees shift zoom zoom_spread light smooth",
+    reference_images.ReferenceImages: "images labels held_out sizes patients",
+    training_recipe.Augmentation: "degrees shift zoom zoom_spread light",
     training_recipe.Recipe: (
         "epochs learning_rate method min_steps max_learning_rate layer_decay head_rate_factor max_gradient_norm "
-        "patch_dropout head_scale head_ridge augmentation mode trains_on_validation"
+        "patch_dropout augmentation noise trains_on_validation"
     ),
     patient_counts.RareClassCounts: "answers bins scores",
     patient_counts.PatientFlow: "training held_out left_out",  # stored in this order
     roc.Calibration: "intercept slope gap",
-    ridge.FeatureStatistics: "counts sums second",
     result_objects.Result: "report page",
     study_spool.ResultRecord: "time version study asked objects state",
     parity_probes.Parity: "max_abs_difference logit_spread",
@@ -145,6 +142,5 @@ def test_case_keeps_its_documented_attributes():
     assert {*dir(case), *field_names(case)} >= {"images", "pictures", "seen"}
 
 
-def test_records_of_updates_and_agents_keep_their_stored_keys():
-    keys = {field.alias for record in (updates.Update, updates.AgentStatus) for field in record.model_fields.values()}
-    assert keys >= {"firstBody", "visited", "visitRefusal"}
+def test_record_of_agents_keeps_its_stored_keys():
+    assert {field.alias for field in updates.AgentStatus.model_fields.values()} >= {"visited", "visitRefusal"}

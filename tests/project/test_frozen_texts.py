@@ -41,6 +41,7 @@ FROZEN_TEXTS = {
         "is as it was at",
         "listening on",
         "not served",
+        "the base model is retired",
         "the store is full",
         "trying again after a failure",
         "waiting for a cohort",
