@@ -229,6 +229,3 @@ def default_recipe(
 
 # TEMPORARY, until nothing imports them.
 CNN_RECIPE = Recipe(method="scaled-sum", head_rate_factor=1.0)
-INITIAL_HEAD_DIMENSIONS = 16
-BIAS_RETENTION = 0.5
-Mode = Any

@@ -51,14 +51,6 @@ def _is_written(path: Path, base: BaseModelFolder, deltas: Iterator[FloatArray])
         return False
 
 
-def vector_sha256(base: BaseModelFolder, tuned: Mapping[str, FloatArray]) -> str:
-    """TEMPORARY."""
-    digest = hashlib.sha256(base.vector_layout.header)
-    for delta in _weight_deltas(base, tuned):
-        digest.update(delta.tobytes())
-    return digest.hexdigest()
-
-
 def vector_name(hospital: str, base_digest: str, sha256: str) -> str:
     """Return the deterministic resource name of a vector.
 

@@ -148,7 +148,8 @@ def save_backbone(
     if backbone.architecture in DINOV2_CONFIGS:
         trained = dinov2.trainable_modules(DINOV2_CONFIGS[backbone.architecture])
     else:
-        trained = tuple(key for key, _ in network.named_parameters())
+        network.get_submodule(head).requires_grad_(True)
+        trained = tuple(key for key, parameter in network.named_parameters() if parameter.requires_grad)
     if measured_noise is None:
         measured_noise = measure_noise_level(network, trained, head, backbone.input)
     return save_base(

@@ -56,10 +56,6 @@ SetOption = Annotated[
     list[str] | None,
     typer.Option("--set", metavar="NAME=VALUE", help="Any setting by its name, as in the TOML file; may be repeated."),
 ]
-MinStepsOption = Annotated[
-    int | None,
-    typer.Option(help="Steps for which a small hospital repeats its images, up to 50 times. Default: the recipe's."),
-]
 PredictionsOption = Annotated[
     bool, typer.Option(help="Write the CSV file of predictions, which holds patient IDs; or remove an earlier one.")
 ]

@@ -18,7 +18,6 @@ from datavector.utils.console import format_duration
 logger = logging.getLogger(__name__)
 
 LONG_SECONDS = 3600
-CACHED_COST_FACTOR = 0.2  # TEMPORARY
 SLOWEST_FLOPS = 5e9  # work that is short even at this speed needs no measurement
 EFFICIENCY = 0.6  # of a network, against one large matrix product
 

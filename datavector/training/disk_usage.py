@@ -7,9 +7,7 @@ from datavector.artifacts.base_model import BaseModelFolder
 # Files in a run's folder.
 RESULT_FILE = "result.json"  # Exists once training has finished.
 TUNED_WEIGHTS_FILE = "tuned.safetensors"
-ACTIVATION_CACHE_FILE = "frozen-{}.bin"  # The placeholder is a prefix of the run's fingerprint.
 
-FLOAT16_BYTES = 2
 # Peak disk usage in copies of the trainable weights: the best epoch's weights, plus two checkpoints while one replaces
 # the other. A checkpoint holds the weights and AdamW's two moments.
 PEAK_TRAINABLE_COPIES = 1 + 2 * 3
@@ -31,10 +29,6 @@ def estimate_state_bytes(
         trainable_bytes = model_bytes
     image_bytes = num_images * 3 * image_size * image_size
     return model_bytes + PEAK_TRAINABLE_COPIES * trainable_bytes + image_bytes
-
-
-def activation_cache_bytes(_base: BaseModelFolder, _num_images: int) -> int:
-    return 0  # TEMPORARY
 
 
 def retraining_bytes(base: BaseModelFolder) -> int:

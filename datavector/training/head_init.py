@@ -25,7 +25,6 @@ from datavector.backbones.factory import build_model
 from datavector.data import DecodedImages
 from datavector.errors import Interrupted
 from datavector.head.case_pooling import CaseSizes
-from datavector.head.linear import RIDGE_PENALTY as RIDGE_PENALTY  # TEMPORARY
 from datavector.head.linear import LinearHead
 from datavector.labels import Labels, count_labels, has_competing_classes, known_labels, mask_rare_classes
 from datavector.training.device import choose_device
@@ -36,7 +35,6 @@ from datavector.training.trainer import RESUME_REMEDY
 
 MAX_SAMPLES_PER_CLASS = 256  # More would cost a large hospital time, and hardly change the head.
 INITIAL_HEAD_SCALE = 0.25  # An unscaled head is overconfident, and fine-tuning from it degrades the features.
-solve_initial_head = None  # TEMPORARY
 
 
 @dataclass(frozen=True, eq=False)
