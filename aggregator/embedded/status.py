@@ -2,15 +2,15 @@
 
 It shows the status that the planner has stored in the resources. A cluster's store has a copy of them in `view.json`.
 
-Tests: tests/aggregator/embedded/test_status.py.
+Tests: tests/aggregator/embedded/test_main.py, tests/aggregator/embedded/test_status.py.
 """
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing
 from pathlib import Path
+from time import sleep
 
 from rich.table import Column, Table
 
@@ -110,7 +110,7 @@ def wait_for_update(root: Path, policy_name: str | None, after: int, on_change: 
             return
         if not has_uploads and _has_ended_well(policy, after) and finished:
             return
-        time.sleep(POLL_SECONDS)
+        sleep(POLL_SECONDS)
 
 
 def _choose_policy(view: View, name: str | None) -> MergePolicy:
@@ -158,7 +158,8 @@ def _notices(view: View, root: Path) -> Iterator[str]:
         yield f"warning: {title}. {advice}"
     for vector in view.vectors:
         if vector.has_consent and vector.quarantine_reason:
-            yield f"to merge the quarantined vector anyway: datavector accept {vector.name} --store {root}"
+            command = f"datavector accept {vector.name} --store {root}"
+            yield f"{vector.name} is quarantined: {vector.quarantine_reason}; to merge it anyway: {command}"
     for policy in view.policies:
         update = policy.status.update
         if update:

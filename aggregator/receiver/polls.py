@@ -3,7 +3,7 @@
 The planner decides, and writes its decisions into the policy's status. This module only reads them out for one
 hospital.
 
-Tests: tests/aggregator/receiver/test_generations.py, tests/aggregator/receiver/test_polls.py.
+Tests: tests/aggregator/receiver/test_generations.py.
 """
 
 from __future__ import annotations

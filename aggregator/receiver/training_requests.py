@@ -3,7 +3,7 @@
 The planner names the hospitals that must train, and candidates for top-ups. Of these, the first that connect are
 asked, and only as many as the cohort needs.
 
-Tests: tests/aggregator/receiver/test_polls.py.
+Tests: tests/aggregator/receiver/test_generations.py.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@
 
 If the file is lost or damaged, it fills again as agents poll.
 
-Tests: tests/aggregator/receiver/test_polls.py.
+Tests: tests/aggregator/receiver/test_generations.py.
 """
 
 from __future__ import annotations

@@ -14,7 +14,7 @@ from aggregator.embedded.registry import SqliteRegistry, approve, retry
 from aggregator.resources.policy import PolicyStatus
 from aggregator.resources.version import Phase
 from datavector.errors import ApiConflict, DiskFull, NotFound, TryAgain, UsageError
-from tests.aggregator.samples import PROVISIONAL_HEAD, at, evaluation, policy, vector, version
+from tests.aggregator.samples import at, evaluation, policy, vector, version
 
 NORTH = vector("north")
 SOUTH = vector("south")
@@ -33,7 +33,7 @@ def registry(path: Path) -> Iterator[SqliteRegistry]:
 
 
 def test_resources_persist_after_reopening(registry, path):
-    ready = version(policy(), NORTH, SOUTH, phase=Phase.READY, head=PROVISIONAL_HEAD)
+    ready = version(policy(), NORTH, SOUTH, phase=Phase.READY)
     north = registry.add(NORTH)
     ready = registry.add(ready)
     registry.set_policies([policy()])

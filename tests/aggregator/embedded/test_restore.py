@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import shutil
 import subprocess
+import time
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -13,8 +14,9 @@ import pytest
 
 from aggregator.control.publishing import finalise_release
 from aggregator.control.reconciler import Reconciler
-from aggregator.embedded.main import open_registry, print_status, run
+from aggregator.embedded.main import open_registry, run
 from aggregator.embedded.registry import SqliteRegistry
+from aggregator.embedded.status import print_status
 from aggregator.receiver.deny_list import DenyList
 from aggregator.receiver.resource_view import ResourceView
 from aggregator.resources.policy import MergePolicy
@@ -25,10 +27,30 @@ from aggregator.store.backup_target import TargetError
 from aggregator.store.deny_list import parse_deny_list, sync_deny_list
 from aggregator.store.files import Store
 from aggregator.store.inbox import View
+from aggregator.store.restore_hold import mark_hospitals, predates_restore
 from datavector.errors import NotReady
 from datavector.release.verify import verify_release
-from datavector.wire.v1.exchange_pb2 import FileInfo, SentVector, WithdrawReply, WithdrawRequest
-from tests.peers.serving import ROOT, InProcessJobRunner, Serving, make_settings, make_store, policy_for_base, serve
+from datavector.wire.v1.exchange_pb2 import (
+    FileInfo,
+    SentVector,
+    UploadFinal,
+    UploadOpen,
+    UploadRequest,
+    VectorInfo,
+    WithdrawReply,
+    WithdrawRequest,
+)
+from tests.peers.serving import (
+    ROOT,
+    InProcessJobRunner,
+    Serving,
+    announce,
+    make_settings,
+    make_store,
+    policy_for_base,
+    serve,
+    write_random_vector,
+)
 
 
 @pytest.fixture
@@ -36,6 +58,7 @@ def store(tmp_path, small_base, deliver) -> Store:
     """A store that serves a version of north and south. It is backed up to `target`, and copied to `store-before`."""
     store = make_store(tmp_path / "store", small_base)
     with closing(open_registry(store.root)) as registry:
+        registry.set_policies([hasty_policy(small_base)])
         for hospital in ("north", "south"):
             registry.add(deliver(store, small_base, hospital))
         reconcile(store, registry)
@@ -45,6 +68,11 @@ def store(tmp_path, small_base, deliver) -> Store:
     return store
 
 
+def hasty_policy(base) -> MergePolicy:
+    """A policy whose updates have one merge, and wait for nobody."""
+    return policy_for_base(base, generations={"most": 0, "waitSeconds": 0})
+
+
 def reconcile(store: Store, registry: SqliteRegistry) -> None:
     Reconciler(store, registry, InProcessJobRunner(store.root)).reconcile()
 
@@ -52,7 +80,7 @@ def reconcile(store: Store, registry: SqliteRegistry) -> None:
 def start(store: Store, base) -> dict[str, Phase]:
     """Reconcile as a starting aggregator does. Return the versions' phases."""
     with closing(open_registry(store.root)) as registry:
-        registry.set_policies([policy_for_base(base)])
+        registry.set_policies([hasty_policy(base)])
         reconcile(store, registry)
         return {version.name: version.status.phase for version in registry.versions()}
 
@@ -163,13 +191,12 @@ def test_merge_goes_on_and_does_not_displace_a_model_whose_contributors_have_ans
     store, small_base, authority, connect, deliver
 ):
     served = (store.root / "releases" / "small").resolve().name
-    with closing(open_registry(store.root)) as registry:
-        for hospital in ("east", "west"):
-            registry.add(deliver(store, small_base, hospital))
+    for hospital in ("east", "west"):
+        (store.root / "seen" / hospital).touch()
     (store.root / "restored").touch()
     with serve(store, make_settings(authority)) as serving:
-        policy = policy_for_base(small_base, generations={"most": 0})
-        serving.registry.set_policies([policy])
+        for hospital in ("east", "west"):
+            serving.registry.add(deliver(store, small_base, hospital))
         for hospital in ("north", "south", "east"):
             (store.root / "unconfirmed" / hospital).unlink()
         north = connect(serving.address, "north")
@@ -183,6 +210,57 @@ def test_merge_goes_on_and_does_not_displace_a_model_whose_contributors_have_ans
         replay(connect(serving.address, "west"), small_base)
         serving.reconcile()
         assert north.describe_release("small").version == newest.name
+
+
+@pytest.mark.parametrize("has_started", [False, True], ids=["before the receiver starts", "after it"])
+def test_vectors_in_a_restored_backup_are_not_new_in_a_cohort(store, small_base, deliver, authority, has_started):
+    with closing(open_registry(store.root)) as registry:
+        for hospital in ("east", "west"):
+            registry.add(deliver(store, small_base, hospital))
+        Reconciler(store, registry, InProcessJobRunner(store.root)).publish()
+    save(str(store.root.with_name("target")), store.root, keep_days=30)  # a merge with them may have followed
+    lose_and_restore(store)
+    if has_started:
+        with serve(store, make_settings(authority)):
+            pass
+    assert len(start(store, small_base)) == 1
+    assert View.read(store.root).policies[0].status.training.top_ups == 2
+
+
+def test_vector_that_is_sent_again_after_a_restore_is_not_new_in_a_cohort(restored, small_base, connect, tmp_path):
+    def send(hospital: str, *, sent_before: bool) -> None:
+        path = write_random_vector(tmp_path / hospital, small_base, seed=len(hospital))
+        info = announce(path, small_base, sequence=2)
+        client = connect(restored.address, hospital)
+        info.sent_before = sent_before
+        client.send_upload(upload_messages(path, info))
+
+    send("west", sent_before=True)
+    send("north", sent_before=False)
+    restored.reconcile()
+    assert len(restored.registry.versions()) == 1
+    assert restored.registry.policies()[0].status.update.missing_vectors == 1
+
+    held = restored.store.presumed_merged()
+    save(str(tmp_path / "target"), restored.store.root, keep_days=30)
+    restore(str(tmp_path / "target"), tmp_path / "again", at=None, if_empty=False)
+    (tmp_path / "again/restored").unlink()
+    assert (len(held), Store(tmp_path / "again").presumed_merged()) == (3, held)
+
+
+def test_only_a_restore_makes_a_repeated_upload_count_as_merged(store):
+    now = int(time.time())
+    assert not predates_restore(store, True, now - 60)
+    (store.root / "restored").touch()
+    mark_hospitals(store)
+    calls = ((True, None), (False, None), (False, now - 60), (False, now + 3600))
+    assert [predates_restore(store, *call) for call in calls] == [True, False, True, False]
+
+
+def upload_messages(path: Path, info: VectorInfo) -> Iterator[bytes]:
+    yield UploadRequest(open=UploadOpen(vector=info)).SerializeToString()
+    yield UploadRequest(chunk=path.read_bytes()).SerializeToString()
+    yield UploadRequest(final=UploadFinal(size=info.size, sha256=info.sha256)).SerializeToString()
 
 
 def test_restore_keeps_denials_but_admits_nobody_by_an_outdated_list(store):

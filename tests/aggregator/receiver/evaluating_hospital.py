@@ -10,9 +10,8 @@ import numpy as np
 from agent.transport.client import Client
 from agent.transport.upload import upload
 from datavector.artifacts.base_model import BaseModelFolder
-from datavector.artifacts.safetensors_io import FLOAT
 from datavector.evaluation.patient_counts import PatientEvaluation, evaluate_logits
-from datavector.wire.evaluation_reports import to_statistics_message, write_evaluation
+from datavector.wire.evaluation_reports import write_evaluation
 from datavector.wire.names import EvaluationReport, PollResponse
 from tests.aggregator.images import evaluate_locally, synthetic_images
 from tests.peers.serving import announce, write_random_vector
@@ -33,19 +32,16 @@ class Hospital:
 
     def report(self, offer: PollResponse, *, images: int = IMAGES) -> EvaluationReport:
         """Download and evaluate the offered weights, and return the report."""
-        projection = np.frombuffer(offer.directions, dtype=FLOAT).reshape(-1, self.base.features)
         weights = self.client.fetch(offer.weights, self.folder / f"weights-{self.seed}", weights_of=offer.version)
-        results, statistics = evaluate_locally(self.base, weights, projection, *synthetic_images(images, self.seed))
+        results = evaluate_locally(self.base, weights, *synthetic_images(images, self.seed))
         report = EvaluationReport(version=offer.version)
         write_evaluation(report, PatientEvaluation(results))
-        if len(projection):
-            report.sums.CopyFrom(to_statistics_message(statistics))
         return report
 
     def plausible_report(self, offer: PollResponse, *, images: int = IMAGES) -> EvaluationReport:
         """The same with correct predictions. A random model can be worse than chance, and its results left out."""
         labels = np.arange(2 * images) % 2
-        report = EvaluationReport(version=offer.version, sums=self.report(offer, images=images).sums)
+        report = EvaluationReport(version=offer.version)
         write_evaluation(report, PatientEvaluation(evaluate_logits(labels, np.eye(2)[labels])))
         return report
 

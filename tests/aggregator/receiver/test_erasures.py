@@ -23,6 +23,7 @@ def federation(start) -> Federation:  # noqa: F811
     started.send(*HOSPITALS)
     started.receiver.release()
     started.retrain(*HOSPITALS)
+    started.finish(*HOSPITALS)
     return started
 
 
@@ -42,8 +43,10 @@ def test_listed_vectors_are_needed_until_clients_and_followers_have_moved_on(fed
     listed = set(north.ledger.vectors())
     assert needed(federation, "west", old.name)
     upload(north, *replacement(federation, "north"))
+    federation.answer("south", "west")
     receiver.reconcile()
-    assert "the erasure of north waits for" in federation.poll_and_train("south")  # the top-up
+    federation.poll_and_train("south")  # the top-up
+    assert "the erasure of north waits for" in receiver.registry.policies()[0].condition("ErasuresDone").message
     assert needed(federation, "north") == listed
     assert federation.start_model("west").version == receiver.release().name, "the vector replaces none in its slot"
 
@@ -100,6 +103,7 @@ def test_mark_must_be_below_the_sequence_of_a_first_vector(start):  # noqa: F811
 @pytest.mark.parametrize("top_up_of", [0, 1])
 def test_replacement_is_no_top_up_of_a_listed_vector(federation, top_up_of):
     upload(federation.clients["south"], *replacement(federation, "south", mark=0))
+    federation.answer("west")
     federation.receiver.reconcile()
     assert federation.clients["north"].poll().HasField("anew"), "it is asked for a top-up"
     path, info = replacement(federation, "north")

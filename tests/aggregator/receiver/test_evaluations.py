@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
-import numpy as np
 import pytest
 
 from agent.releases.fetch import fetch_release
@@ -19,15 +18,15 @@ from agent.state_folder import StateFolder
 from agent.transport.client import Client
 from aggregator.embedded.registry import approve
 from aggregator.receiver.evaluations import Evaluations
+from aggregator.resources.policy import MergePolicy
 from aggregator.resources.version import ModelVersion
 from aggregator.store.inbox import View
 from datavector.artifacts.base_model import BaseModelFolder
-from datavector.artifacts.safetensors_io import FLOAT
-from datavector.errors import DiskFull, InternalError, NotFound, NotReady, ProtocolError
+from datavector.errors import DiskFull, InternalError, NotFound, NotReady
 from datavector.release import PROBES_FILE
 from datavector.release.checksums import write_checksums
 from datavector.release.verify import verify_release
-from datavector.wire.names import EvaluationReport
+from datavector.wire.names import SUBMIT_EVALUATION, EvaluationReceipt, EvaluationReport
 from datavector.wire.v1.exchange_pb2 import FileInfo
 from tests.aggregator.receiver.evaluating_hospital import IMAGES, Hospital
 from tests.aggregator.samples import policy
@@ -35,9 +34,23 @@ from tests.datavector.release.test_multilabel import result_with_signal
 from tests.peers.serving import Serving, policy_for_base
 
 
+def one_merge(base: BaseModelFolder, **spec: Any) -> MergePolicy:
+    """A policy without retraining, so that its first merge is evaluated."""
+    return policy_for_base(base, generations={"most": 0}, **spec)
+
+
+def end_update(receiver: Serving, *hospitals: Hospital) -> None:
+    for hospital in hospitals:
+        hospital.tell(EvaluationReport(version=hospital.client.poll().version))
+    receiver.reconcile()
+
+
 @pytest.fixture
 def receiver(start_receiver: Callable[..., Serving], small_base: BaseModelFolder) -> Serving:
-    return start_receiver(small_base)
+    serving = start_receiver(small_base)
+    serving.registry.set_policies([one_merge(small_base)])
+    serving.publish()
+    return serving
 
 
 @pytest.fixture
@@ -62,28 +75,18 @@ def evaluators(receiver: Serving, version: ModelVersion) -> dict[str, bool]:
     return {name: score.external for name, score in evaluation.hospitals.items()}
 
 
-def test_reports_of_two_hospitals_refit_next_head_and_update_current_evaluation(
-    receiver, hospital, first_version, authority
-):
-    north = hospital("north")
-    south = hospital("south")
+def test_reports_update_the_evaluation_and_the_signed_release(receiver, hospital, first_version, authority):
     wake_count = receiver.wake_count
-    assert north.evaluate_release() == (
-        "feature statistics accepted: its sums make the next version's head, with another hospital's; "
-        "results for 100 samples accepted"
-    )
+    assert hospital("north").evaluate_release() == "results for 100 samples accepted"
     assert receiver.wake_count == wake_count + 3, "for the report, and for the agent's status before and after it"
-    assert receiver.release().name == first_version.name, "one hospital's feature statistics do not trigger a refit"
+    receiver.reconcile()
     assert evaluators(receiver, first_version) == {"north": False}
     (receiver.store.release(first_version.name) / ".model.sig.k2j3h4g5.tmp").touch()  # left by a killed process
-    south.evaluate_release()
-    second_version = receiver.release()
-    assert tuple(second_version.status.head.hospitals) == ("north", "south")
+    hospital("south").evaluate_release()
+    assert receiver.release().name == first_version.name
     assert evaluators(receiver, first_version) == {"north": False, "south": False}
-    assert verify_release(receiver.store.release(first_version.name), authority / "ca.crt").ok, (
-        "the release is signed again"
-    )
-    assert (receiver.metric("visits_total", left="sums"), receiver.metric("visits_total", left="counts")) == (2, 2)
+    assert verify_release(receiver.store.release(first_version.name), authority / "ca.crt").ok
+    assert receiver.metric("visits_total", left="counts") == 2
 
 
 def test_tampered_release_is_not_signed_again_after_evaluation(receiver, hospital, first_version, authority, caplog):
@@ -108,51 +111,42 @@ def test_unsigned_release_is_signed_once_signing_key_is_configured(receiver, hos
     assert verify_release(release, authority / "ca.crt").ok
 
 
-def test_version_is_offered_until_evaluated_and_statistics_are_requested_once(receiver, hospital, first_version):
+def test_version_is_offered_until_evaluated(receiver, hospital, first_version):
     north = hospital("north")
-    south = hospital("south")
     offer = north.client.poll()
     assert (offer.version, offer.base_digest) == (first_version.name, north.base.digest)
-    projection = np.frombuffer(offer.directions, dtype=FLOAT).reshape(-1, north.base.features)
-    assert 1 <= len(projection) <= 2 * IMAGES / 8
-    np.testing.assert_allclose(projection @ projection.T, np.eye(len(projection)), atol=1e-5)
-    assert offer.provisional
     assert north.client.poll() == offer
     north.evaluate_release()
     next_offer = north.client.poll()
     assert (next_offer.version, next_offer.poll_seconds >= 1) == ("", True)
-    south.evaluate_release()
-    second_version = receiver.release()
-    offer = north.client.poll()
-    assert not offer.provisional
-    assert (offer.version, offer.directions) == (second_version.name, b"")
 
 
 def test_repeated_evaluation_report_changes_nothing(receiver, hospital, first_version):
     north = hospital("north")
     offer = north.client.poll()
     north.tell(north.plausible_report(offer))
-    stored = (
-        receiver.store.feature_statistics(first_version.spec.backbone_id),
-        receiver.store.load_evaluations(first_version.name)["north"].counts.patients,
-    )
     assert north.tell(north.plausible_report(offer, images=20)) == "nothing new"
-    assert stored == (
-        receiver.store.feature_statistics(first_version.spec.backbone_id),
-        receiver.store.load_evaluations(first_version.name)["north"].counts.patients,
-    )
+    assert receiver.store.load_evaluations(first_version.name)["north"].counts.patients == 2 * IMAGES
 
 
-def test_non_contributing_hospital_adds_external_evaluation_but_no_statistics(receiver, hospital, first_version):
-    west = hospital("west")
-    offer = west.client.poll()
-    assert (offer.version, offer.directions) == (first_version.name, b"")
-    report = west.report(offer)
-    report.sums.CopyFrom(hospital("north").report(hospital("north").client.poll()).sums)
-    assert west.tell(report) == "results for 100 samples accepted"
-    assert receiver.store.feature_statistics(first_version.spec.backbone_id) == {}
+def test_non_contributing_hospital_adds_external_evaluation(receiver, hospital, first_version):
+    assert hospital("west").evaluate_release() == "results for 100 samples accepted"
     receiver.release()
     assert evaluators(receiver, first_version) == {"west": True}
+
+
+@pytest.mark.parametrize(("field", "has_results"), [(3, True), (3, False), (9, False)], ids=str)
+def test_stored_report_is_read_without_its_statistics(receiver, hospital, first_version, field, has_results):
+    """Up to 0.22.0, field 3 had a hospital's feature statistics, and field 9 a guest's."""
+    north = hospital("north")
+    report = north.plausible_report(north.client.poll()) if has_results else EvaluationReport()
+    report.version = first_version.name
+    statistics = b"\x0a\x09statistic"
+    report.MergeFromString(bytes([field << 3 | 2, len(statistics)]) + statistics)
+    assert statistics in report.SerializeToString()
+    north.client.unary(SUBMIT_EVALUATION, report, EvaluationReceipt)
+    assert bool(receiver.store.evaluators(first_version.name)) == has_results
+    assert not [path for path in receiver.store.root.rglob("*") if path.is_file() and statistics in path.read_bytes()]
 
 
 def test_declined_evaluation_is_logged_and_not_offered_again(receiver, hospital, first_version, caplog):
@@ -166,22 +160,6 @@ def test_declined_evaluation_is_logged_and_not_offered_again(receiver, hospital,
     assert north.client.poll().version == ""
     assert receiver.metric("visits_total", left="refusal") == 1
     assert receiver.store.evaluators(first_version.name) == frozenset()
-
-
-def test_statistics_of_more_images_than_announced_are_rejected_and_not_stored(receiver, hospital, first_version):
-    north = hospital("north")
-    with pytest.raises(ProtocolError, match="more images than were announced with its vector"):
-        north.tell(north.report(north.client.poll(), images=IMAGES + 1))
-    assert receiver.store.feature_statistics(first_version.spec.backbone_id) == {}
-    assert receiver.store.evaluators(first_version.name) == frozenset()
-
-
-def test_statistics_may_cover_image_count_announced_with_newer_vector(receiver, hospital, first_version):
-    north = hospital("north")
-    offer = north.client.poll()
-    north.send(sequence=2, images=IMAGES + 1)
-    north.tell(north.report(offer, images=IMAGES + 1))
-    assert set(receiver.store.feature_statistics(first_version.spec.backbone_id)) == {"north"}
 
 
 def test_no_version_is_offered_before_first_release_or_after_revocation(receiver, hospital):
@@ -207,7 +185,8 @@ def test_poll_during_erasure_of_a_superseded_version_offers_its_successor(
     receiver, hospital, first_version, monkeypatch
 ):
     """As in a cluster, the receiver answers while a round of the reconciler is still running."""
-    receiver.registry.set_policies([policy_for_base(hospital("north").base, historyLimit=1)])
+    receiver.registry.set_policies([one_merge(hospital("north").base, historyLimit=1)])
+    end_update(receiver, hospital("north"), hospital("south"))
     for name in ("north", "south"):
         hospital(name).send(sequence=2)
     erase_version = receiver.store.erase_version
@@ -227,7 +206,8 @@ def test_poll_is_repeated_if_its_version_is_erased_before_the_reply(
     receiver, hospital, first_version, connect, monkeypatch
 ):
     """As in the embedded aggregator, a round of the reconciler runs while the poll's handler awaits."""
-    receiver.registry.set_policies([policy_for_base(hospital("north").base, historyLimit=1)])
+    receiver.registry.set_policies([one_merge(hospital("north").base, historyLimit=1)])
+    end_update(receiver, hospital("north"), hospital("south"))
     for name in ("north", "south"):
         hospital(name).send(sequence=2)
     offer_evaluation = receiver.receiver._offer_evaluation
@@ -242,7 +222,8 @@ def test_poll_is_repeated_if_its_version_is_erased_before_the_reply(
 
 
 def test_superseded_version_is_erased_when_the_view_cannot_be_written(receiver, hospital, first_version, monkeypatch):
-    receiver.registry.set_policies([policy_for_base(hospital("north").base, historyLimit=1)])
+    receiver.registry.set_policies([one_merge(hospital("north").base, historyLimit=1)])
+    end_update(receiver, hospital("north"), hospital("south"))
     for name in ("north", "south"):
         hospital(name).send(sequence=2)
     monkeypatch.setattr(View, "write", Mock(side_effect=DiskFull(receiver.store.root)))
@@ -316,22 +297,24 @@ def settings(receiver, authority, tmp_path, monkeypatch) -> AgentSettings:
 def test_gated_version_is_served_only_after_passing_gate_or_approval(receiver, hospital, first_version, small_base):
     """Clients keep the previous model in the meantime."""
     gate = {"demands": [{"label": small_base.classes[0], "measure": "auroc", "least": 0.1}]}
-    receiver.registry.set_policies(
-        [policy_for_base(small_base, gate=gate, trigger={"together": 1, "quietPeriodSeconds": 0})]
-    )
-    hospital("west").send()
+    north, south, west = (hospital(name) for name in ("north", "south", "west"))
+    end_update(receiver, north, south)
+    receiver.registry.set_policies([one_merge(small_base, gate=gate)])
+    for sender in (north, south):
+        sender.send(sequence=2)
     second_version = receiver.release()
-    north = hospital("north")
     assert north.client.describe_release().version == first_version.name
     assert north.client.describe_release(newest=True).version == second_version.name
-    assert "0 of 2 hospitals have evaluated it" in north.client.describe().policies[0].waiting_for
 
     north.evaluate_release()
-    hospital("south").evaluate_release()
-    third_version = receiver.release()
+    south.evaluate_release()
+    receiver.reconcile()
     assert north.client.describe_release().version == second_version.name
     assert (receiver.store.root / "releases/small").readlink() == Path(second_version.name)
 
+    for sender in (north, south, west):
+        sender.send(sequence=3)
+    third_version = receiver.release()
     with pytest.raises(NotFound, match="no version 'x' waits at a gate") as caught:
         approve(receiver.store.root, "x", "the head of dermatology")
     assert third_version.name in caught.value.remedy
@@ -340,24 +323,25 @@ def test_gated_version_is_served_only_after_passing_gate_or_approval(receiver, h
     assert north.client.describe_release().version == third_version.name
 
 
-def test_evaluated_version_stays_served_until_successor_is_evaluated(receiver, hospital, first_version, small_base):
-    receiver.registry.set_policies([policy_for_base(small_base, trigger={"together": 1, "quietPeriodSeconds": 0})])
-    north = hospital("north")
+def test_evaluated_version_stays_served_until_successor_is_evaluated(receiver, hospital, first_version):
+    north, south = hospital("north"), hospital("south")
     north.tell(north.plausible_report(north.client.poll()))
-    hospital("west").send()
+    end_update(receiver, south)
+    for sender in (north, south):
+        sender.send(sequence=2)
     second_version = receiver.release()
     assert north.client.describe_release().version == first_version.name
-    assert "it waits for a hospital to evaluate it" in north.client.describe().policies[0].waiting_for
     north.tell(north.plausible_report(north.client.poll()))
     receiver.reconcile()
     assert north.client.describe_release().version == second_version.name
 
 
 def test_describe_release_without_served_version_reports_what_it_waits_for(receiver, hospital, small_base):
-    receiver.registry.set_policies([policy_for_base(small_base, gate={})])
+    receiver.registry.set_policies([one_merge(small_base, gate={})])
     for name in ("north", "south"):
         hospital(name).send()
     receiver.release()
+    end_update(receiver, hospital("north"), hospital("south"))
     with pytest.raises(NotReady, match=r"has no served version \(.*it waits for manual approval"):
         hospital("north").client.describe_release()
 

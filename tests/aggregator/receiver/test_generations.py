@@ -1,4 +1,4 @@
-"""Retraining from merged models over gRPC, and the effect of a withdrawal on later generations."""
+"""The steps of an update over gRPC: retraining, top-ups, and the effect of a withdrawal on later generations."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from agent.transport.client import Client
 from agent.transport.upload import upload
 from aggregator.resources.common import utc_now
 from aggregator.resources.version import ModelVersion
-from aggregator.store.private_statistics import GuestStore
-from aggregator.store.updates import UpdateRecords
+from aggregator.store.updates import read_agents
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.vector import open_vector
 from datavector.errors import NotReady, ProtocolError, Replaced
-from datavector.head.private_statistics import ClippingFrame
-from datavector.wire.v1.exchange_pb2 import Network, VectorInfo
+from datavector.wire.causes import Cause
+from datavector.wire.names import EvaluationReport
+from datavector.wire.v1.exchange_pb2 import AgentLimits, LostModel, Network, VectorInfo
 from tests.peers.serving import DEFAULT_RECIPE, Serving, announce, make_base, policy_for_base, write_random_vector
 
 HOSPITALS = ("north", "south", "west")
@@ -82,8 +82,21 @@ class Federation:
             upload(self.clients[hospital], *self.vector(hospital, start_model))
         return self.receiver.release()
 
+    def finish(self, *hospitals: str) -> None:
+        """End the update: each hospital reports on the last model, without held-out patients."""
+        for client in (self.clients[hospital] for hospital in hospitals):
+            client.submit_evaluation(EvaluationReport(version=client.poll().version), self.base)
+        self.receiver.reconcile()
+        assert self.receiver.registry.policies()[0].status.update.outcome == "Served"
+
+    def answer(self, *hospitals: str) -> None:
+        """Let an update begin, for which these hospitals have nothing new."""
+        self.receiver.reconcile()
+        for hospital in hospitals:
+            self.clients[hospital].poll()
+
     def weights(self, version: ModelVersion) -> np.ndarray:
-        """Return the weights of the layer before the head; the head itself is refitted."""
+        """Return the weights of the layer before the head; the head itself is adapted."""
         with self.base.open_weights(self.receiver.store.weights(version.name)) as file:
             return file.read("mix.weight")
 
@@ -122,33 +135,56 @@ def test_each_round_adds_mean_delta_until_generation_limit(start):
     assert not any(map(federation.start_model, HOSPITALS)), "the policy has three generations"
 
 
-def test_hospital_that_has_not_retrained_counts_as_zero_vector(start):
-    federation = start()
+def test_hospitals_retrain_from_the_shared_head_and_evaluate_only_the_last_model(start, tmp_path):
+    federation = start(max_generations=1)
+    north, store = federation.clients["north"], federation.receiver.store
     federation.send(*HOSPITALS)
-    before = federation.weights(federation.receiver.release())
-    after_north = federation.retrain("north")
-    assert np.allclose(federation.weights(after_north), before + weight_delta(federation, "north", 1) / 3, atol=1e-6)
-    assert federation.start_model("north") is None, "one hospital is no quorum for the next generation"
-    after_south = federation.retrain("south")
-    mean = (weight_delta(federation, "north", 1) + weight_delta(federation, "south", 1)) / 3
-    assert np.allclose(federation.weights(after_south), before + mean, atol=1e-6)
-    assert [federation.start_model(name).generation for name in HOSPITALS] == [2, 2, 1]
+    first = federation.receiver.release()
+    offer = north.poll()
+    fetched = north.fetch(offer.network.weights, tmp_path / "start", weights_of=offer.network.version)
+    assert (offer.version, offer.network.weights.name) == ("", "start.safetensors")
+    assert fetched.read_bytes() == store.start_weights(first.name).read_bytes()
+    assert north.describe_release().version == first.name, "it is served as an interim model"
+
+    last = federation.retrain(*HOSPITALS)
+    offer = north.poll()
+    fetched = north.fetch(offer.weights, tmp_path / "last", weights_of=offer.version)
+    assert (offer.version, offer.generation, offer.weights.name) == (last.name, 1, "weights.safetensors")
+    assert fetched.read_bytes() == store.weights(last.name).read_bytes()
+    federation.finish(*HOSPITALS)
+    assert federation.receiver.records.by_name(ModelVersion)[last.name].status.is_interim is False
 
 
-def test_late_joiner_enters_generation_0_and_all_retrain_from_the_model_with_it(start):
-    federation = start()
+def test_last_model_is_offered_to_a_latecomer_until_there_is_a_newer_one(start, connect):
+    federation = start(max_generations=1)
+    reader = federation.clients["west"]
     federation.send("north", "south")
     federation.receiver.release()
-    federation.retrain("north", "south")
-    federation.send("west")  # like an older agent, which never retrains
-    late = federation.receiver.release()
-    assert late.hospitals == HOSPITALS
-    slots = [("north", 0), ("north", 1), ("south", 0), ("south", 1), ("west", 0)]
-    with federation.base.open() as pretrained:
-        expected = pretrained.read("mix.weight") + sum(weight_delta(federation, *slot) for slot in slots) / 3
-    assert np.allclose(federation.weights(late), expected, atol=1e-6)
-    labels = [federation.start_model(name).version for name in HOSPITALS]
-    assert labels == [f"{late.spec.start}+2", f"{late.spec.start}+2", late.spec.start]
+    old = federation.retrain("north", "south")
+    federation.finish("north", "south")
+    assert reader.poll(trains=False).version == old.name
+    federation.send("west")
+    federation.answer("north", "south")
+    assert federation.receiver.release().hospitals == HOSPITALS
+    assert reader.poll().version == old.name, "the new merge is not its update's last model"
+    new = federation.retrain(*HOSPITALS)
+    assert reader.poll().version == new.name
+
+
+def test_hospital_is_not_asked_again_before_the_planner_has_seen_its_vector(start):
+    federation = start()
+    federation.send(*HOSPITALS)
+    federation.receiver.release()
+    upload(federation.clients["north"], *federation.vector("north", federation.start_model("north")))
+    assert [bool(federation.start_model(name)) for name in HOSPITALS] == [False, True, True]
+
+
+def test_nobody_is_asked_to_retrain_from_a_model_that_has_just_been_revoked(start):
+    federation = start()
+    federation.send(*HOSPITALS)
+    federation.receiver.release()
+    federation.clients["west"].withdraw()
+    assert federation.start_model("north") is None
 
 
 @pytest.mark.parametrize("generations", [0, 1, 2, 3])
@@ -173,23 +209,6 @@ def test_model_after_withdrawal_equals_model_built_without_that_hospital(start, 
     assert federation.retrain("north", "south").spec.generation == 1
 
 
-def test_withdrawal_keeps_generations_from_before_hospital_joined(start):
-    federation = start("with")
-    control = start("without")
-    for setup in (federation, control):
-        setup.send("north", "south")
-        setup.receiver.release()
-        setup.retrain("north", "south")
-    federation.send("west")
-    federation.receiver.release()
-    federation.retrain(*HOSPITALS)
-    federation.clients["west"].withdraw()
-    remaining = federation.receiver.release()
-    expected = control.receiver.release()
-    assert remaining.spec.generation == 1
-    assert (remaining.name, remaining.status.weights_sha256) == (expected.name, expected.status.weights_sha256)
-
-
 def test_vector_retrained_from_revoked_version_is_rejected(start):
     federation = start()
     federation.send(*HOSPITALS)
@@ -199,7 +218,7 @@ def test_vector_retrained_from_revoked_version_is_rejected(start):
     with pytest.raises(Replaced, match="is revoked or deleted; no action is needed"):
         upload(federation.clients["north"], path, info)
     federation.receiver.release()
-    assert federation.retrain("north").spec.generation == 1
+    assert federation.retrain("north", "south").spec.generation == 1
 
 
 def test_partial_upload_retrained_from_revoked_version_is_removed(start):
@@ -243,39 +262,23 @@ def test_vector_with_wrong_generation_number_is_rejected(start):
         upload(federation.clients["north"], path, info)
 
 
-def test_new_base_vector_replaces_the_old_one_and_reopens_generation_1(start):
-    federation = start()
+def test_new_first_vector_replaces_the_old_one_and_all_retrain(start):
+    federation = start(max_generations=1)
     federation.send(*HOSPITALS)
     federation.receiver.release()
     federation.retrain(*HOSPITALS)
-    federation.retrain(*HOSPITALS)
-    federation.retrain(*HOSPITALS)
+    federation.finish(*HOSPITALS)
     path = write_random_vector(federation.folder / "new", federation.base, seed=99)
     upload(federation.clients["north"], path, announce(path, federation.base, sequence=9))
-    version = federation.receiver.release()
+    federation.answer("south", "west")
+    federation.receiver.release()
+    version = federation.retrain(*HOSPITALS)
     release = json.loads((federation.receiver.store.release(version.name) / "release.json").read_bytes())
     slots = sorted((entry["hospital"], entry.get("generation", 0)) for entry in release["inputs"])
-    assert slots == [(name, generation) for name in HOSPITALS for generation in range(4)]
+    assert slots == [(name, generation) for name in HOSPITALS for generation in range(2)]
     old_digest = f"sha256:{federation.vector('north')[1].sha256}"
-    assert [entry["digest"] for entry in release["replacedInputs"]] == [old_digest]
+    assert old_digest not in [entry["digest"] for entry in release["inputs"]]
     assert not federation.receiver.store.blob("north", old_digest).exists()
-    assert [federation.start_model(name).generation for name in HOSPITALS] == [1, 1, 1]
-
-
-def test_stale_vector_is_merged_after_next_generation_has_started(start):
-    federation = start()
-    federation.send(*HOSPITALS)
-    federation.receiver.release()
-    late = federation.vector("west", federation.start_model("west"))
-    federation.retrain("north", "south")
-    before = federation.retrain("north")
-    assert before.spec.generation == 2
-    upload(federation.clients["west"], *late)
-    after = federation.receiver.release()
-    assert [entry.generation for entry in after.summed_inputs].count(1) == 3
-    assert np.allclose(
-        federation.weights(after), federation.weights(before) + weight_delta(federation, "west", 1) / 3, atol=1e-6
-    )
 
 
 def test_generation_limit_of_zero_disables_retraining(start):
@@ -311,10 +314,9 @@ def test_lost_weights_of_a_start_model_are_rebuilt(start):
     federation = start(max_generations=1)
     federation.send(*HOSPITALS)
     first = federation.receiver.release()
-    federation.retrain("north", "south")
-    federation.receiver.store.weights(first.name).unlink()
-    assert federation.receiver.release().spec.generation == 1
-    assert federation.retrain("west").latest_contributors == set(HOSPITALS)
+    federation.receiver.store.start_weights(first.name).unlink()
+    assert federation.receiver.release().name == first.name
+    assert federation.retrain(*HOSPITALS).spec.start == first.name
 
 
 # --- Cohorts --------------------------------------------------------------------------------------------------
@@ -338,40 +340,77 @@ def newest_model(federation: Federation) -> np.ndarray:
 
 @pytest.mark.parametrize(("together", "lower", "upper"), [(1, 0.999, 1.001), (2, 0.5, 0.85)])
 def test_differencing_recovers_lone_joiners_vector_only_without_cohorts(start, together, lower, upper):
-    federation = start(together=together, max_generations=1)
+    federation = start(together=together, max_generations=0)
     federation.send("north", "south")
     models = [newest_model(federation)]
+    federation.finish("north", "south")
     federation.send("west")
+    federation.answer("north", "south")
     models.append(newest_model(federation))
     waiting_for = federation.clients["west"].describe().policies[0].waiting_for
-    assert ("waiting for a cohort: west, until a new vector arrives from 1 other hospital" in waiting_for) is (
-        together == 2
-    )
+    assert ("waiting for a cohort: 1 top-up" in waiting_for) is (together == 2)
     federation.poll_and_train("north")
     assert federation.receiver.release().hospitals == HOSPITALS, "a second hospital has completed the cohort"
     assert lower < reconstruction_cosine(federation, [*models, newest_model(federation)], "west") < upper
 
 
-@pytest.mark.parametrize("idle", ["comes by again without a vector", "never trains again", "comes once a day"])
-def test_cohort_training_request_moves_on_from_unresponsive_hospital(start, monkeypatch, idle):
+@pytest.mark.parametrize("idle", ["polls again without a vector", "never trains again", "is silent for an hour"])
+def test_request_for_a_top_up_moves_on_from_an_unresponsive_hospital(start, monkeypatch, idle):
     federation = start(together=2, max_generations=0)
     federation.send("north", "south")
     federation.receiver.release()
+    federation.finish("north", "south")
     federation.send("west")
+    federation.answer("north", "south")
     federation.receiver.reconcile()
     north, south, west = (federation.clients[name] for name in ("north", "south", "west"))
-    assert (west.poll().alone, north.poll(trains=False).alone) == (True, False)
-    if idle == "comes once a day":
-        for days in (1, 2):
-            monkeypatch.setattr("aggregator.receiver.service.utc_now", lambda days=days: utc_now() + timedelta(days))
-            assert north.poll().HasField("anew")  # an agent of 0.3.0 ignores this request
-    elif idle == "never trains again":
-        assert not north.poll(trains=False).HasField("anew")
+    assert west.poll().alone
+    if idle == "never trains again":
+        reply = north.poll(trains=False)
+        assert (reply.alone, reply.HasField("anew")) == (False, False)
     else:
         assert north.poll().HasField("anew")
         assert not south.poll().HasField("anew"), "one is enough"
-        assert north.poll().HasField("anew")
+    if idle == "is silent for an hour":
+        monkeypatch.setattr("aggregator.receiver.service.utc_now", lambda: utc_now() + timedelta(minutes=61))
+    elif idle == "polls again without a vector":
+        assert [north.poll().HasField("anew") for _ in range(2)] == [True, True]
     assert south.poll().HasField("anew")
+
+
+def test_no_second_top_up_is_asked_for_before_the_planner_has_seen_the_first(start):
+    federation = start(together=2, max_generations=0)
+    federation.send("north", "south")
+    federation.receiver.release()
+    federation.finish("north", "south")
+    federation.send("west")
+    federation.answer("north", "south")
+    federation.receiver.reconcile()
+    north = federation.clients["north"]
+    upload(north, *federation.vector("north", north.poll().anew))
+    assert [federation.clients[name].poll().HasField("anew") for name in HOSPITALS] == [False, False, False]
+
+
+@pytest.mark.parametrize("south_trains", [True, False])
+def test_preview_says_that_the_model_is_lost_and_whether_a_cohort_can_train_again(start, south_trains):
+    federation = start(together=2, max_generations=0)
+    federation.send(*HOSPITALS)
+    federation.clients["south"].poll(trains=south_trains)
+    federation.receiver.release()
+    preview = federation.clients["west"].withdraw(preview=True)
+    assert [*preview.lost_models] == [LostModel(policy="small", cohort_size=2, lacks_top_ups=not south_trains)]
+
+
+def test_preview_names_no_lost_model_if_an_older_one_would_be_served(start):
+    federation = start(max_generations=0)
+    federation.send("north", "south")
+    federation.receiver.release()
+    federation.finish("north", "south")
+    federation.send("west")
+    federation.answer("north", "south")
+    newest = federation.receiver.release()
+    preview = federation.clients["west"].withdraw(preview=True)
+    assert (preview.revoked_versions, [*preview.lost_models]) == ([newest.name], [])
 
 
 def test_withdrawal_from_cohort_of_three_blocks_release_until_others_send_new_vectors(start):
@@ -380,53 +419,48 @@ def test_withdrawal_from_cohort_of_three_blocks_release_until_others_send_new_ve
     models = [newest_model(federation)]
     federation.clients["west"].withdraw()
     federation.receiver.reconcile()
-    with pytest.raises(
-        NotReady, match="asked for new vectors: north, south, as the old ones would reveal a withdrawn vector"
-    ):
+    with pytest.raises(NotReady, match="waiting for a cohort: 2 top-ups from any of north, south"):
         federation.clients["north"].describe_release()
-    assert "waiting for a cohort: north" in federation.poll_and_train("north")
-    assert "is Ready" in federation.poll_and_train("south")
+    assert "waiting for a cohort: 1 top-up from any of south" in federation.poll_and_train("north")
+    assert "Retraining" in federation.poll_and_train("south")
     assert federation.receiver.release().hospitals == ("north", "south")
     assert reconstruction_cosine(federation, [*models, newest_model(federation)], "west") < 0.85
 
 
-def test_neither_retraining_nor_a_guests_query_is_spent_while_founders_are_awaited(start, base, monkeypatch):
+# --- Whom a step waits for ------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def expecting(start, base) -> Federation:
+    """The policy lists the three hospitals as its members."""
     federation = start()
-    receiver = federation.receiver
-    policy = policy_for_base(base, expectedMembers=["central", "east"], trigger={"quietPeriodSeconds": 0})
-    receiver.registry.set_policies([policy])
-    federation.send("north", "south")
-    backbone = receiver.release().spec.backbone_id
-    GuestStore(receiver.store.root).save_clipping(backbone, ClippingFrame(np.zeros(2), 5.0))
-
-    def requests_on(day: float) -> tuple[bool, bool]:
-        for module in ("service", "guest_queries"):
-            monkeypatch.setattr(f"aggregator.receiver.{module}.utc_now", lambda: utc_now() + timedelta(days=day))
-        return bool(federation.start_model("north")), bool(federation.clients["west"].poll(as_guest=True).version)
-
-    assert [requests_on(day) for day in (9.5, 10.5, 11.5)] == [(False, False), (True, False), (True, True)]
+    federation.receiver.registry.set_policies([policy_for_base(base, expectedMembers=[*HOSPITALS])])
+    federation.receiver.reconcile()
+    return federation
 
 
-@pytest.mark.parametrize("is_guest", [False, True])
-def test_first_offline_bundle_does_not_change_who_is_a_guest(start, base, authority, tmp_path, is_guest):
-    federation = start()
-    policy = policy_for_base(base, expectedMembers=[*HOSPITALS], trigger={"quietPeriodSeconds": 0})
-    federation.receiver.registry.set_policies([policy])
-    federation.receiver.publish()
-    if is_guest:
-        federation.clients["west"].poll(as_guest=True)
-    federation.clients["north"].relay(authority / "west.crt", tmp_path / "to-west.letter", lambda *_: None)
-    assert UpdateRecords(federation.receiver.store, policy.name).agents()["west"].is_guest == is_guest
+def test_member_that_sends_no_vector_at_all_is_not_awaited(expecting):
+    expecting.send("north", "south")
+    expecting.receiver.reconcile()
+    assert not expecting.receiver.registry.versions()
+    expecting.clients["west"].poll(limits=AgentLimits(training_refusal=Cause.NOT_REJOINED))
+    assert expecting.receiver.release().hospitals == ("north", "south")
 
 
-def test_guest_among_the_expected_members_does_not_hold_the_first_update(start, base):
-    federation = start()
-    policy = policy_for_base(base, expectedMembers=[*HOSPITALS], trigger={"quietPeriodSeconds": 0})
-    federation.receiver.registry.set_policies([policy])
-    federation.receiver.publish()
-    federation.clients["west"].poll(as_guest=True)
-    federation.send("north", "south")
-    assert federation.receiver.release().hospitals == ("north", "south")
-    assert federation.start_model("north")
-    federation.clients["west"].poll()  # no longer a guest
-    assert not federation.start_model("south")
+def test_first_offline_bundle_does_not_change_what_an_agent_has_declined(expecting, authority, tmp_path):
+    expecting.clients["west"].poll(limits=AgentLimits(training_refusal=Cause.NOT_REJOINED))
+    expecting.clients["north"].relay(authority / "west.crt", tmp_path / "to-west.letter", lambda *_: None)
+    assert read_agents(expecting.receiver.store, "small")["west"].training_refusal == Cause.NOT_REJOINED
+
+
+def test_release_fetch_does_not_make_a_hospital_known(expecting):
+    expecting.clients["west"].poll(held=["small-1"], trains=False)
+    assert read_agents(expecting.receiver.store, "small") == {}
+
+
+@pytest.mark.parametrize(("images_read_for", "answered"), [(None, 1), (0, 0), (1, 1)])
+def test_agent_has_nothing_new_once_it_has_looked_for_images(expecting, images_read_for, answered):
+    expecting.send("north")
+    expecting.receiver.reconcile()
+    expecting.clients["north"].poll(images_read_for=images_read_for)
+    assert read_agents(expecting.receiver.store, "small")["north"].answered == answered

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import subprocess
 import threading
+from dataclasses import replace
 from datetime import timedelta
 from queue import SimpleQueue
 
@@ -14,6 +16,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from agent.transport.upload import upload
 from aggregator.receiver.metrics import Metrics
 from aggregator.receiver.resource_view import ResourceView
 from aggregator.receiver.uploads import Uploads, parse_announcement
@@ -33,6 +36,7 @@ from datavector.errors import (
 from datavector.wire.upload_chunks import CHUNK_BYTES, serialize_chunk
 from datavector.wire.v1.exchange_pb2 import (
     SentVector,
+    Training,
     UploadFinal,
     UploadOpen,
     UploadRequest,
@@ -40,6 +44,7 @@ from datavector.wire.v1.exchange_pb2 import (
     WithdrawReply,
     WithdrawRequest,
 )
+from tests.datavector.artifacts.retired import retire
 from tests.integration.processes import until
 from tests.peers.serving import announce, make_base, make_store, write_random_vector
 
@@ -54,6 +59,50 @@ def vector(small_base, tmp_path):
 def large_vector(large_base, tmp_path):
     path = write_random_vector(tmp_path / "large.safetensors", large_base)
     return path.read_bytes(), announce(path, large_base)
+
+
+def test_announced_training_is_stored_with_the_vector(start_receiver, small_base, connect, tmp_path):
+    receiver = start_receiver(small_base)
+    path = write_random_vector(tmp_path / "tau", small_base)
+    info = announce(path, small_base)
+    info.training.CopyFrom(Training(epochs=4, steps=28, learning_rate=3e-5))
+    upload(connect(receiver.address), path, info)
+    receiver.reconcile()
+    (stored,) = receiver.registry.vectors()
+    assert stored.spec.training.model_dump() == {"epochs": 4, "steps": 28, "learning_rate": 3e-5, "noise": 0}
+
+
+@pytest.mark.parametrize(
+    "training",
+    [
+        None,
+        Training(noise=0.04),
+        Training(noise=math.nan),
+        Training(noise=0.08, learning_rate=math.nan),
+        Training(noise=0.08, learning_rate=math.inf),
+        Training(noise=0.08, learning_rate=-1),
+        Training(noise=0.08, steps=2**32 - 1),
+    ],
+    ids=lambda training: " ".join(str(training).split()),
+)
+def test_announcement_with_an_impossible_training_or_other_noise_is_rejected(small_base, vector, training):
+    noisy = replace(small_base, recipe=replace(small_base.recipe, noise=0.08))
+    _, info = vector
+    info.training.noise = 0.08
+    assert parse_announcement("north", noisy, info).spec.training.noise == 0.08
+    info.ClearField("training")
+    info.MergeFrom(VectorInfo(training=training))
+    with pytest.raises(ProtocolError, match=r"but the recipe of small has 8%|invalid announcement of a training"):
+        parse_announcement("north", noisy, info)
+
+
+def test_vector_for_a_retired_base_model_is_refused_with_the_remedy(start_receiver, connect, tmp_path):
+    base = retire(make_base(tmp_path / "old"))
+    receiver = start_receiver(base)
+    path = write_random_vector(tmp_path / "tau", base)
+    with pytest.raises(BaseModelError, match=r"small is retired.*`datavector base upgrade`"):
+        upload(connect(receiver.address), path, announce(path, base))
+    assert (receiver.store.blobs(), receiver.store.all_uploads()) == (set(), [])
 
 
 def open_message(info, offset=0):
@@ -626,10 +675,7 @@ def test_upload_without_disk_space_is_rejected_early_and_shown_in_policy_status(
     (policy,) = receiver.registry.policies()
     room = {condition.type: condition for condition in policy.status.conditions}["StoreHasRoom"]
     assert (room.status, room.reason) == ("False", "DiskFull")
-    assert (
-        policy.status.waiting_for
-        == f"{room.message}; 0 of 2 hospitals; waiting for 2 more; north connected, but sent nothing yet"
-    )
+    assert policy.status.waiting_for == room.message
     assert "enlarge its volume" in room.message
 
 

@@ -2,77 +2,75 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
+import pytest
 from prometheus_client import CollectorRegistry
 
-from aggregator.control.planning.policy_state import PolicyState
 from aggregator.control.status.metrics import ReconcileMetrics
-from aggregator.control.status.policy_status import with_policy_status
-from aggregator.resources.version import ModelVersion, Phase
-from tests.aggregator.control.planning.gate_samples import gated
-from tests.aggregator.control.states import EAST, NORTH, SOUTH
-from tests.aggregator.samples import BASE, at, policy, version
+from aggregator.resources.policy import MergePolicy
+from aggregator.resources.version import JOB_FAILED, ModelVersion, Phase
+from tests.aggregator.samples import at, policy, vector, version
+
+NORTH, SOUTH = vector("north"), vector("south")
+READY = version(policy(), NORTH, SOUTH, phase=Phase.READY)
 
 
-def test_disabled_cohorts_set_no_policy_trouble_metric():
-    registry = CollectorRegistry()
-    state = PolicyState(policy(together=1), BASE, (NORTH, SOUTH))
-    ReconcileMetrics(registry).set_policy_gauges([state], [with_policy_status(state, at(9))], at(9))
-    assert not [sample for family in registry.collect() if "policy_trouble" in family.name for sample in family.samples]
-
-
-def test_waiting_since_gauge_is_stable_until_a_version_is_ready():
+def gauge(name: str, merge_policy: MergePolicy, *versions: ModelVersion) -> dict[str, float]:
+    """Return a gauge's values by their last label, after an earlier round that must leave nothing behind."""
     registry = CollectorRegistry()
     metrics = ReconcileMetrics(registry)
-
-    def waiting_since(state: PolicyState, seconds: float) -> tuple[PolicyState, float | None]:
-        updated = with_policy_status(state, at(seconds))
-        metrics.set_policy_gauges([state], [updated], at(seconds))
-        name = "datavector_policy_waiting_since_timestamp_seconds"
-        return replace(state, policy=updated), registry.get_sample_value(name, {"policy": "brain"})
-
-    state, first_value = waiting_since(PolicyState(policy(), BASE, (NORTH,)), 10)
-    state, second_value = waiting_since(state, 99)
-    assert first_value == second_value == at(10).timestamp()
-    ready = version(policy(), NORTH, SOUTH, phase=Phase.READY)
-    assert waiting_since(replace(state, versions=(ready,)), 100)[1] is None
+    metrics.set_policy_gauges([lacking("ModelAvailable", "BaseModelMissing", name="deleted")], [])
+    metrics.set_policy_gauges([merge_policy], versions)
+    (family,) = (family for family in registry.collect() if family.name == f"datavector_{name}")
+    return {[*sample.labels.values()][-1]: sample.value for sample in family.samples}
 
 
-def test_queue_age_includes_vector_waiting_for_cohort():
-    registry = CollectorRegistry()
-    first = version(policy(), NORTH, SOUTH, phase=Phase.READY)
-    state = PolicyState(policy(), BASE, (NORTH, SOUTH, EAST), (first,), released={"first": first.added_vectors})
-    ReconcileMetrics(registry).set_policy_gauges([state], [with_policy_status(state, at(900))], at(900))
-    assert registry.get_sample_value("datavector_queue_age_seconds", {"policy": "brain"}) == 400  # EAST came at 500
+def lacking(condition: str, reason: str, **options) -> MergePolicy:
+    return policy(**options).with_status({condition: ("False", reason, "")}, at(10))
 
 
-def test_served_gauge_is_updated_for_suspended_policy():
-    registry = CollectorRegistry()
-    metrics = ReconcileMetrics(registry)
-    ready = version(policy(), NORTH, SOUTH, phase=Phase.READY)
+@pytest.mark.parametrize(
+    ("condition", "reason", "is_trouble"),
+    [
+        ("ModelAvailable", "BaseModelMissing", True),
+        ("BaseModelCurrent", "Retired", True),
+        ("StoreHasRoom", "DiskFull", True),
+        ("ModelAvailable", "NoReadyVersion", False),
+        ("ModelAvailable", "AtGate", False),
+        ("Company", "NotAsked", False),
+        ("ErasuresDone", "ErasureOpen", False),
+    ],
+)
+def test_only_conditions_that_need_manual_action_are_trouble(condition, reason, is_trouble):
+    assert gauge("policy_trouble", lacking(condition, reason)) == ({reason: 1} if is_trouble else {})
 
-    def served(*versions: ModelVersion) -> float | None:
-        state = PolicyState(policy(suspend=True), BASE, (NORTH, SOUTH), versions)
-        metrics.set_policy_gauges([state], [with_policy_status(state, at(9))], at(9))
-        return registry.get_sample_value("datavector_policy_served", {"policy": "brain"})
 
-    assert served(ready) == 1
-    assert served(ready.with_phase(Phase.REVOKED, now=at(8))) == 0
+def test_suspended_policy_reports_only_its_model_and_the_hold_after_a_restore():
+    assert gauge("policy_trouble", lacking("BaseModelCurrent", "Retired", suspend=True)) == {}
+    held = lacking("ConsentConfirmed", "HospitalsNotHeard", suspend=True)
+    assert gauge("policy_trouble", held) == {"HospitalsNotHeard": 1}
+    assert gauge("policy_served", held) == {"brain": 0}
+    assert gauge("policy_served", held.with_status(served_version=READY.name)) == {"brain": 1}
 
 
-def test_versions_at_gate_gauge_distinguishes_approval_from_evaluation():
-    registry = CollectorRegistry()
-    metrics = ReconcileMetrics(registry)
+def test_waiting_since_gauge_is_the_time_at_which_the_model_became_unavailable():
+    name = "policy_waiting_since_timestamp_seconds"
+    assert gauge(name, lacking("ModelAvailable", "NoReadyVersion")) == {"brain": at(10).timestamp()}
+    assert gauge(name, policy()) == {}
 
-    def waiting(**gate: object) -> dict[str, float]:
-        ready = version(gated(**gate), NORTH, SOUTH, phase=Phase.READY).with_gate_decision(
-            "no hospital has evaluated it yet", now=at(8)
-        )
-        state = PolicyState(gated(**gate), BASE, (NORTH, SOUTH), (ready,))
-        metrics.set_policy_gauges([state], [with_policy_status(state, at(9))], at(9))
-        families = (family for family in registry.collect() if family.name == "datavector_versions_at_gate")
-        return {sample.labels["waits_for"]: sample.value for family in families for sample in family.samples}
 
-    assert waiting() == {"person": 1}
-    assert waiting(demands=[{"label": "glioma", "measure": "auroc", "least": 0.8}]) == {"figures": 1}
+def test_merge_trouble_names_the_reason():
+    pending = version(policy(), NORTH, SOUTH)
+    assert gauge("merge_trouble", policy(), pending) == {}
+    assert gauge("merge_trouble", policy(), pending.with_message(JOB_FAILED, "", now=at(9))) == {JOB_FAILED: 1}
+
+
+@pytest.mark.parametrize(
+    ("gate", "waits_for"),
+    [({}, "person"), ({"demands": [{"label": "a", "measure": "auroc", "least": 0.8}]}, "figures")],
+)
+def test_only_a_last_model_waits_at_the_gate(gate, waits_for):
+    gated = MergePolicy.parse({"metadata": {"name": "brain"}, "spec": {"baseModelRef": "scans", "gate": gate}})
+    held = READY.with_gate_decision("no hospital has evaluated it yet", now=at(8))
+    assert gauge("versions_at_gate", gated, held) == {waits_for: 1}
+    assert gauge("versions_at_gate", gated, held.with_status(is_last=False)) == {waits_for: 0}
+    assert gauge("versions_at_gate", gated, READY) == {waits_for: 0}

@@ -12,178 +12,130 @@ from typing import Any
 import pytest
 
 from aggregator.control.planning.input_status import mark_quarantined
-from aggregator.control.planning.policy_state import PolicyState
 from aggregator.control.planning.versions import parse_evaluation
 from aggregator.control.reconciler import Reconciler
-from aggregator.control.status.overview import build_overview, explain_staleness
-from aggregator.control.status.policy_status import build_deny_list_condition, with_policy_error, with_policy_status
+from aggregator.control.status.overview import build_overview
+from aggregator.control.status.policy_status import build_deny_list_condition
 from aggregator.embedded.jobs import SubprocessJobRunner
 from aggregator.embedded.registry import REGISTRY_FILE, SqliteRegistry
 from aggregator.receiver.access_log import LastSeen
-from aggregator.resources.version import JOB_FAILED, HeadReport, Phase, VersionGuest
+from aggregator.resources.policy import MergePolicy
+from aggregator.resources.update import UpdateStatus
+from aggregator.resources.version import ModelVersion, Phase
 from aggregator.store.files import Store
 from aggregator.store.inbox import View
-from datavector.errors import DiskFull
 from datavector.status.overview import OVERVIEW_FILE, Hospital, Progress, Reason, Version, read_overview
-from tests.aggregator.control.states import EAST, NORTH, SOUTH
 from tests.aggregator.samples import BASE, SCORE, at, evaluation, policy, vector, version, withdraw
 
+NORTH, SOUTH, EAST = vector("north"), vector("south", at=10), vector("east", at=500)
 FIRST = version(policy(), NORTH, SOUTH, phase=Phase.READY, evaluation=evaluation(north=False, west=True))
 THREE = NORTH, SOUTH, EAST
 HELD_BACK = version(policy(), *THREE, phase=Phase.READY, at=9).with_gate_decision("nobody has tried it", now=at(9))
 QUARANTINED = mark_quarantined(EAST, "its norm is 100 times the median", at(9))
 
 
-def state_with(**changes: Any) -> PolicyState:
-    """Return a state with a Ready version of north and south, with `changes` applied."""
-    return replace(PolicyState(policy(), BASE, (NORTH, SOUTH), (FIRST,)), **changes)
+def with_update(step: str, **fields: Any) -> MergePolicy:
+    update = UpdateStatus(number=2, reason="NewData", started_at=at(0), step=step, step_started_at=at(0), **fields)
+    return policy().with_status(update=update, waiting_for="The sentence")
 
 
-def after_east(phase: Phase, message: str = "") -> PolicyState:
-    return state_with(vectors=THREE, versions=(FIRST, version(policy(), *THREE, phase=phase, message=message)))
+def summary(merge_policy: MergePolicy, *versions: ModelVersion) -> Reason:
+    return build_overview(View(policies=(merge_policy,), versions=versions), {}).reasons["brain"]
 
 
-def after_failed_attempt() -> PolicyState:
-    pending = version(policy(), *THREE, phase=Phase.PENDING)
-    return state_with(vectors=THREE, versions=(FIRST, pending.with_message(JOB_FAILED, "no memory left", now=at(9))))
+IDLE = with_update("Ended", outcome="Served")
+FULL = IDLE.with_status({"StoreHasRoom": ("False", "DiskFull", "enlarge its volume")}, at(9))
 
 
-REASONS = {
-    "no hospital has sent anything new": (state_with(), "good", f"{FIRST.name} is Ready."),
-    "the next one will be built soon": (state_with(vectors=THREE), "good", "3 hospitals; merging"),
-    "the aggregator waits for hospitals": (
-        state_with(policy=policy(min_hospitals=3)),
-        "warn",
-        "2 of 3 hospitals; waiting",
-    ),
-    "the next one is being built": (after_east(Phase.PENDING), "good", "is Pending."),
-    "the next one could not be built yet": (after_failed_attempt(), "warn", "the last attempt failed: no memory left."),
-    "building the next one has failed": (
-        after_east(Phase.FAILED, "NaN in a vector"),
-        "bad",
-        "failed: NaN in a vector.",
-    ),
-    "the next one is held back": (
-        state_with(vectors=THREE, versions=(FIRST, HELD_BACK)),
-        "warn",
-        f"{HELD_BACK.name} is built, but not served yet: nobody has tried it.",
-    ),
-    "a quarantined vector needs review": (
-        state_with(vectors=(NORTH, SOUTH, QUARANTINED)),
-        "warn",
-        "100 times the median",
-    ),
-    "it would reveal a hospital's vector": (
-        state_with(vectors=THREE, released={"first": FIRST.added_vectors}),
-        "warn",
-        "waiting for a cohort: east, until a new vector arrives from 1 other hospital; asked for a top-up",
-    ),
-    "the store lacks its base model": (state_with(base=None), "bad", "import it: datavector base import"),
-    "the policy is suspended": (state_with(policy=policy(suspend=True)), "warn", "Suspended: set suspend to false"),
-    "the aggregator's disk is full": (state_with(is_store_full=True), "bad", "enlarge its volume"),
-    "an error stops it": (state_with(spec_error="no such method"), "bad", "No such method."),
-}
+@pytest.mark.parametrize(
+    ("merge_policy", "versions", "kind", "title"),
+    [
+        (with_update("Collecting"), (), "warn", "No model yet"),
+        (
+            with_update("Retraining"),
+            (FIRST.with_status(is_interim=True),),
+            "warn",
+            "Interim model: its update is still running",
+        ),
+        (IDLE, (FIRST,), "good", "Finished model"),
+        (with_update("Collecting"), (FIRST,), "good", "An update is under way"),
+        (with_update("Collecting", missing_vectors=1), (FIRST,), "warn", "An update is under way"),
+        (with_update("Ended", outcome="HeldBack"), (FIRST, HELD_BACK), "warn", "Finished model"),
+        (with_update("Ended", outcome="Failed"), (FIRST,), "bad", "Finished model"),
+        (FULL, (FIRST,), "bad", "Finished model"),
+    ],
+)
+def test_summary_has_the_sentence_and_says_what_kind_of_model_is_served(merge_policy, versions, kind, title):
+    assert summary(merge_policy, *versions) == Reason(kind, title, "The sentence.")
 
 
-@pytest.mark.parametrize("title", REASONS)
-def test_staleness_reason_matches_policy_state(title: str):
-    state, kind, text = REASONS[title]
-    reason = explain_staleness(with_policy_status(state, at(10)), state, at(10))
-    assert (reason.kind, reason.title) == (kind, f"No newer model yet: {title}")
-    assert text in reason.text
-
-
-def test_deny_list_error_takes_precedence_in_staleness_reason():
-    unclear = build_deny_list_condition("line 3 is unclear", (), hospitals=())
-    reason = explain_staleness(with_policy_status(state_with(), at(10), unclear), state_with(), at(10))
-    assert (reason.kind, reason.title) == ("bad", "No newer model yet: the aggregator's deny list must be fixed")
-    assert reason.text.startswith("The deny list must be fixed: ")
-
-
-def test_policy_without_model_reports_no_model_yet():
-    state = PolicyState(policy(), BASE, (NORTH,))
-    reason = explain_staleness(with_policy_status(state, at(10)), state, at(10))
-    assert reason == Reason(
-        "warn", "No model yet: the aggregator waits for hospitals", "1 of 2 hospitals; waiting for one more."
-    )
-
-
-def test_staleness_reason_includes_policy_error():
-    stopped = with_policy_error(with_policy_status(state_with(), at(10)), DiskFull("no space left"), at(11))
-    reason = explain_staleness(stopped, None, at(11))
-    assert reason == Reason(
-        "bad",
-        "No newer model yet: an error stops it",
-        f"Stopped by an error: {DiskFull('no space left')}.",
-    )
+def test_summary_tells_clients_to_stop_using_a_revoked_model():
+    _, (revoked,) = withdraw([NORTH], [FIRST], "north", at(7))
+    text = f"{FIRST.name} was revoked: north-1 was withdrawn. Its copies must no longer be used. The sentence."
+    assert summary(with_update("Collecting"), revoked) == Reason("bad", "No model is served", text)
 
 
 def test_overview_lists_each_hospitals_contribution_or_why_it_has_none():
     withdrawn, _ = withdraw([vector("west")], [], "west", at(7))
-    overview = build_overview(View(policies=(policy(),), vectors=(*THREE, *withdrawn), versions=(FIRST,)), {}, at(10))
+    overview = build_overview(View(policies=(policy(),), vectors=(*THREE, *withdrawn), versions=(FIRST,)), {})
     assert overview.hospitals == [
         Hospital("east", "", "its newest vector, east-1, is in no model that is served"),
-        Hospital("north", "brain: 100 images, 1 vector", ""),
-        Hospital("south", "brain: 100 images, 1 vector", ""),
-        Hospital("west", "", "1 vector withdrawn"),
+        Hospital("north", "brain: 100 images", ""),
+        Hospital("south", "brain: 100 images", ""),
+        Hospital("west", "brain: evaluation only", "1 vector withdrawn"),
     ]
 
 
-def progress_of(state: PolicyState) -> Progress:
-    return build_overview(View(policies=(state.policy,)), {"brain": state}, at(10)).progress["brain"]
+def progress_of(merge_policy: MergePolicy, *vectors, versions=(FIRST,), base=BASE) -> Progress:
+    view = View(policies=(merge_policy,), vectors=vectors, versions=versions)
+    return build_overview(view, {base.digest: base}).progress["brain"]
 
 
 def test_expected_members_without_a_contribution_are_missing_with_the_reason():
-    members = ("north", "south", "east", "west", "late", "absent", "validator")
+    members = ("north", "south", "east", "west", "late", "absent", "left")
     expecting = policy().model_copy(update={"spec": policy().spec.model_copy(update={"expected_members": members})})
-    vectors = (NORTH, SOUTH, QUARANTINED, vector("west", withdrawn=True), vector("late"))
-    evaluators = {FIRST.name: frozenset({"validator", "west"})}
-    progress = progress_of(state_with(policy=expecting, vectors=vectors, evaluators=evaluators))
+    progress = progress_of(expecting, NORTH, SOUTH, QUARANTINED, vector("left", withdrawn=True), vector("late"))
     assert progress.contributions == {
         "late": "not in a served model yet",
         "north": "100 images",
         "south": "100 images",
-        "validator": "evaluation only",
+        "west": "evaluation only",
     }
-    assert progress.missing == {"east": "vector quarantined", "west": "withdrawn", "absent": ""}
+    assert progress.missing == {"east": "vector quarantined", "left": "withdrawn", "absent": ""}
     assert progress.lists_members
+    assert not progress_of(policy()).lists_members
 
 
-def test_policy_without_expected_members_is_stored_as_older_releases_read_it():
-    assert "expectedMembers" not in policy().dump()["spec"]
-    assert not progress_of(state_with()).lists_members
+def test_hospitals_of_the_old_base_model_are_missing_until_they_have_moved():
+    successor = replace(BASE, digest="sha256:" + "c" * 64)
+    progress = progress_of(policy(base=successor.digest), vector("north", base=successor.digest), base=successor)
+    assert progress.missing == {"south": "not moved to the new base model yet"}
 
 
-def test_next_steps_name_who_has_yet_to_evaluate_and_retrain():
-    retraining_base = replace(BASE, trained=("blocks",))
-    state = state_with(base=retraining_base, evaluators={FIRST.name: frozenset({"north"})})
-    assert progress_of(state).next_steps[:2] == [
-        f"Yet to evaluate {FIRST.name}: south.",
-        "Asked to retrain for generation 1: north, south.",
+def test_details_name_all_awaited_hospitals_and_problems_but_nobody_on_the_deny_list():
+    conditions = {
+        "AgentsWorking": ("False", "AgentsFailing", "trying again after a failure: south"),
+        **build_deny_list_condition("line 3, 'wset', is unclear", (), hospitals=()),
+    }
+    retraining = with_update("Retraining", awaited_hospitals=("north", "south"), message="update 2 began")
+    assert progress_of(retraining.with_status(conditions, at(9))).next_steps == [
+        "Update 2 began.",
+        "Waiting for north, south.",
+        "Trying again after a failure: south.",
     ]
-    (finished,) = progress_of(state_with(evaluators={FIRST.name: frozenset({"north", "south"})})).next_steps
-    assert finished.endswith("no further generation is due.")
-    assert progress_of(state_with(versions=())).next_steps == []
 
 
 def test_reference_set_scores_are_not_plotted():
     unevaluated = version(policy(), *THREE, phase=Phase.READY, evaluation=evaluation())
-    overview = build_overview(View(policies=(policy(),), versions=(FIRST, unevaluated)), {}, at(10))
+    overview = build_overview(View(policies=(policy(),), versions=(FIRST, unevaluated)), {})
     assert overview.figures == {FIRST.name: (0.85, 0.1)}
     assert overview.test_sets == {FIRST.name: {"north": 50, "west": 50}}
-
-
-def test_overview_lists_guest_contributions():
-    spec = FIRST.spec.model_copy(update={"guests": (VersionGuest(hospital="west", digest="sha256:" + "a" * 64),)})
-    with_guest = FIRST.model_copy(update={"spec": spec})
-    overview = build_overview(View(policies=(policy(),), vectors=(NORTH, SOUTH), versions=(with_guest,)), {}, at(10))
-    assert overview.hospitals[-1] == Hospital("west", "brain: feature statistics as a guest", "")
 
 
 def test_overview_lists_versions_newest_first_with_scores():
     old = version(policy(), NORTH, phase=Phase.SUPERSEDED, message="a newer one is there")
     view = View(policies=(policy(),), versions=(old, FIRST, HELD_BACK))
-    newest, first, last = build_overview(view, {}, at(10)).versions
+    newest, first, last = build_overview(view, {}).versions
     assert newest == Version(HELD_BACK.name, "Ready", "2030-01-01 00:00")
     assert (first.name, first.reached) == (FIRST.name, "85.0 % (75 to 95) at 2 hospitals")
     assert (last.phase, last.note) == ("Superseded", "a newer one is there")
@@ -195,7 +147,7 @@ def test_overview_shows_plain_accuracy_for_single_class_evaluation():
         {"site": None, "hospitals": {"north": {**one_class_score, "external": True}}, "all": one_class_score}
     )
     ready = version(policy(), NORTH, phase=Phase.READY, evaluation=scores)
-    (shown,) = build_overview(View(policies=(policy(),), versions=(ready,)), {}, at(10)).versions
+    (shown,) = build_overview(View(policies=(policy(),), versions=(ready,)), {}).versions
     assert shown.reached == "90.0 % (82 to 98) accuracy at 1 hospital"
 
 
@@ -205,7 +157,7 @@ def test_reconcile_writes_overview_and_refreshes_heartbeat(tmp_path: Path):
         registry.set_policies([policy()])
         reconciler = Reconciler(store, registry, SubprocessJobRunner(tmp_path))
         reconciler.reconcile()
-        assert read_overview(tmp_path).reasons["brain"].title == "No model yet: the store lacks its base model"
+        assert read_overview(tmp_path).reasons["brain"].kind == "bad", "the store lacks its base model"
         os.utime(tmp_path / OVERVIEW_FILE, (0, 0))
         assert read_overview(tmp_path).alive == datetime.fromtimestamp(0, UTC)
         assert read_overview(tmp_path).is_stale
@@ -214,20 +166,9 @@ def test_reconcile_writes_overview_and_refreshes_heartbeat(tmp_path: Path):
 
 
 def test_forgotten_hospital_is_dropped_from_overview(tmp_path: Path):
-    build_overview(View(), {}, at(0)).write(Store(tmp_path).root)
+    build_overview(View(), {}).write(Store(tmp_path).root)
     last_seen = LastSeen(tmp_path / "seen")
     for hospital in ("north", "south"):
         last_seen.record_call(hospital)
     last_seen.forget(["south"])
     assert [entry.name for entry in read_overview(tmp_path).hospitals] == ["north"]
-
-
-def test_model_with_a_final_head_that_all_have_evaluated_is_called_final():
-    final = FIRST.with_phase(Phase.READY, now=at(5), head=HeadReport(kind="hospitals"))
-
-    def title(*evaluators: str) -> str:
-        state = state_with(versions=(final,), evaluators={final.name: frozenset(evaluators)})
-        return explain_staleness(with_policy_status(state, at(10)), state, at(10)).title
-
-    assert title("north").startswith("No newer model yet")
-    assert title("north", "south").startswith("Final model")
