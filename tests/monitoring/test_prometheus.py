@@ -70,7 +70,7 @@ def test_merge_that_cannot_start_fires_merge_stuck_alert(space, start_operator, 
     unschedulable["spec"]["job"]["priorityClassName"] = "nonexistent"
     space.apply(unschedulable)
     arrive(small_base, "north", "south")
-    space.until(lambda: "no PriorityClass with name nonexistent" in waiting_for(space), why=operator.tail)
+    space.until(lambda: "is stuck" in waiting_for(space), why=operator.tail)
     targets = [target(port, name="datavector-operator")]
     with prometheus(tool("prometheus"), tmp_path / "prometheus", targets, rules=instant_rules) as api_get:
 

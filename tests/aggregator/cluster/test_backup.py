@@ -25,6 +25,7 @@ from datavector.utils.fs import write_json
 from devcluster.client import Cluster
 from devcluster.pages import Terminal, page, section, steps
 from tests.agent.conftest import make_agent_settings
+from tests.aggregator.cluster.policies import hasty_policy
 from tests.cluster.aggregation import CLAIM, Namespace, RunningOperator, in_phase, manifest, phases, waiting_for
 from tests.integration.processes import Process, serving
 from tests.peers.serving import announce, policy_for_base, write_random_vector
@@ -107,7 +108,7 @@ def test_restore_recovers_served_model_and_keeps_all_withdrawals(
 
     start_kubelet(volumes={CLAIM: store.root})
     aggregator = start(space, "site")
-    space.apply(manifest(policy_for_base(small_base, trigger={"together": 1, "quietPeriodSeconds": 0})))
+    space.apply(manifest(hasty_policy(name="small", base=small_base.digest, together=1)))
     north, south, west = (connect(aggregator.address, name) for name in ("north", "south", "west"))
     space.until(lambda: north.describe().policies, why=aggregator.operator.tail)
     send(north, seed=1)
@@ -116,7 +117,7 @@ def test_restore_recovers_served_model_and_keeps_all_withdrawals(
     send(west, seed=3)
     space.until(lambda: len(in_phase(space, "Ready")) == 2, why=aggregator.operator.tail)
     west.withdraw()
-    space.until(lambda: waiting_for(space, "small") == f"{ready} is Ready", why=aggregator.operator.tail)
+    space.until(lambda: waiting_for(space, "small") == f"{ready} is served", why=aggregator.operator.tail)
     before = phases(space)
     saved_status = space.get(f"modelversions/{ready}")["status"]
 

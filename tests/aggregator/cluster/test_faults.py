@@ -10,7 +10,8 @@ from typing import Any
 import pytest
 import yaml
 
-from tests.aggregator.samples import policy, vector
+from tests.aggregator.cluster.policies import hasty_policy
+from tests.aggregator.samples import vector
 from tests.cluster.aggregation import (
     CLAIM,
     IMAGE,
@@ -26,8 +27,8 @@ from tests.cluster.aggregation import (
 
 
 def policy_manifest(*, base: str = "small", job: dict[str, Any] | None = None, **policy_options: Any) -> Any:
-    """Return the manifest of a policy that has no quiet period."""
-    content = manifest(policy(base=base, quiet=0, **policy_options))
+    """Return the manifest of a policy that waits for nobody."""
+    content = manifest(hasty_policy(base=base, **policy_options))
     content["spec"]["job"] |= job or {}
     return content
 
@@ -127,7 +128,7 @@ def test_job_start_failures_are_reported_and_job_is_replaced_once_fixed(
             lambda: version_ready_condition(space)[1] == reason and message in version_ready_condition(space)[2],
             why=operator.tail,
         )
-        space.until(lambda: message in waiting_for(space), why=operator.tail)
+        space.until(lambda: "is stuck" in waiting_for(space), why=operator.tail)
 
     def patch_job_settings(**job: Any) -> None:
         space.patch("mergepolicies/brain", {"spec": {"job": job}})
@@ -179,10 +180,10 @@ def test_corrupted_vector_fails_version_without_retry_and_gives_remedy(
 def test_full_store_keeps_version_pending_until_space_is_freed(
     space, store, start_kubelet, start_operator, arrive, small_disk, large_base
 ):
-    small_disk(store.root / "versions", 40)  # MiB; a Job needs twice the weights, which are 16
+    small_disk(store.root / "versions", 60)  # MiB; a Job needs up to three times the weights, which are 16
     store.import_base(large_base.path)
     filler = store.root / "versions" / "filler"
-    filler.write_bytes(bytes(30 << 20))
+    filler.write_bytes(bytes(50 << 20))
     start_kubelet(volumes={CLAIM: store.root})
     operator = start_operator()
     space.apply(policy_manifest(base="large", job={"backoffLimit": 0}))
@@ -190,7 +191,7 @@ def test_full_store_keeps_version_pending_until_space_is_freed(
     space.until(lambda: version_ready_condition(space)[1] == "JobFailed", why=operator.tail)
     assert "no space left on the disk" in version_ready_condition(space)[2]
     assert list(phases(space).values()) == ["Pending"]
-    assert "the last attempt failed" in space.until(lambda: waiting_for(space), why=operator.tail)
+    space.until(lambda: "is stuck" in waiting_for(space), why=operator.tail)
     filler.unlink()
     space.until(lambda: in_phase(space, "Ready"), why=operator.tail)
 
@@ -255,10 +256,10 @@ def test_running_operator_restores_served_version_and_mass_deleted_resources(
         }
 
     operator = start_operator(grace_seconds=0)
-    space.apply(policy_manifest())
     arrive(small_base, "north", "south", "west")
+    space.apply(policy_manifest())
     (version,) = space.until(lambda: in_phase(space, "Ready"), why=operator.tail)
-    space.until(lambda: waiting_for(space) == f"{version} is Ready", why=operator.tail)
+    space.until(lambda: waiting_for(space) == f"{version} is served", why=operator.tail)
     before = ready_times()
     vectors = [data_vector["metadata"]["name"] for data_vector in space.items("datavectors")]
     space.delete(f"modelversions/{version}")

@@ -7,12 +7,12 @@ from collections import defaultdict
 from collections.abc import Callable
 from typing import Any
 
-from aggregator.control.planning.policy_state import PolicyState
+from aggregator.control.planning.merges import new_version
 from aggregator.job import build_version
 from aggregator.resources.vector import DataVector
 from aggregator.store.files import Store
 from datavector.utils.fs import sha256_file
-from tests.aggregator.samples import policy
+from tests.aggregator.cluster.policies import hasty_policy
 from tests.cluster.aggregation import (
     CLAIM,
     Namespace,
@@ -28,7 +28,7 @@ from tests.cluster.watching import Changes
 
 KILLS = 6
 MAX_CHANGES_BEFORE_KILL = 8
-POLICY = policy(base="small", quiet=0, min_hospitals=2, together=1, history=20)
+POLICY = hasty_policy(base="small", min_hospitals=2, together=1, history=20)
 
 
 class Killer:
@@ -84,7 +84,7 @@ def test_randomly_killed_operator_builds_same_models_with_one_job_per_version(
         return phases(space).get(version) == "Ready"
 
     def is_revoked(version: str) -> bool:
-        return phases(space)[version] == "Revoked" and waiting_for(space) == f"{permanent_version} is Ready"
+        return phases(space)[version] == "Revoked" and waiting_for(space) == f"{permanent_version} is served"
 
     space.apply(manifest(POLICY))
 
@@ -122,8 +122,7 @@ def test_randomly_killed_operator_builds_same_models_with_one_job_per_version(
 
 def build_in_process(store: Store, vectors: list[DataVector]) -> str:
     """Build the version that merges `vectors` in this process, and return its name."""
-    state = PolicyState(POLICY, store.base(vectors[0].spec.base_model_ref), tuple(vectors))
-    version = state.desired_version
+    version = new_version(POLICY, store.base(vectors[0].spec.base_model_ref), vectors)
     store.write_version(version.name, version.dump())
     build_version(store, version.name)
     return version.name

@@ -9,6 +9,7 @@ from aggregator.resources.version import ModelVersion
 from aggregator.store.migrations import decode
 from datavector.release.verify import verify_release
 from devcluster.ports import free_port
+from tests.aggregator.cluster.policies import hasty_policy
 from tests.aggregator.images import simulate_evaluations
 from tests.aggregator.samples import policy
 from tests.charts.rendering import CHARTS, run_helm
@@ -23,9 +24,11 @@ def test_uploads_become_ready_version_and_withdrawal_falls_back_to_earlier_versi
     start_kubelet(volumes={CLAIM: store.root})
     metrics, liveness = free_port(), free_port()
     operator = start_operator(metrics_port=metrics, liveness_port=liveness)
-    space.apply(manifest(policy(base="small", quiet=0, min_hospitals=3, together=1)))
+    space.apply(manifest(hasty_policy(base="small", min_hospitals=3, together=1)))
     arrive(small_base, "north", "south")
-    space.until(lambda: waiting_for(space) == "2 of 3 hospitals; waiting for one more", why=operator.tail)
+    space.until(
+        lambda: waiting_for(space) == "Collecting: 2 of 3 have uploaded; waiting for 1 more hospital", why=operator.tail
+    )
     assert " Collecting " in space.kubectl("get", "mergepolicies")
     arrive(small_base, "west")
     first = space.until(lambda: in_phase(space, "Ready"), why=operator.tail)[0]
@@ -46,26 +49,23 @@ def test_uploads_become_ready_version_and_withdrawal_falls_back_to_earlier_versi
     blob = store.blob("east", east["spec"]["artifact"]["digest"])
     space.patch(f"datavectors/{east['metadata']['name']}", {"spec": {"consent": "Withdrawn"}})
     space.until(lambda: phases(space)[second] == "Revoked" and not blob.exists(), why=operator.tail)
-    space.until(lambda: waiting_for(space) == f"{first} is Ready", why=operator.tail)
+    space.until(lambda: waiting_for(space) == f"{first} is served", why=operator.tail)
     assert second not in store.versions()
     space.until_condition(f"datavectors/{east['metadata']['name']}", "Erased", why=operator.tail)
 
 
-def test_evaluations_are_recorded_and_trigger_a_version_with_refitted_head(
+def test_evaluations_are_recorded_and_the_release_is_signed_again(
     space, store, start_operator, start_kubelet, arrive, small_base, authority
 ):
     start_kubelet(volumes={CLAIM: store.root})
     operator = start_operator(signing__certificate=authority / "releases.crt", signing__key=authority / "releases.key")
-    space.apply(manifest(policy(base="small", quiet=0)))
+    space.apply(manifest(hasty_policy(base="small")))
     arrive(small_base, "north", "south")
     (first,) = space.until(lambda: in_phase(space, "Ready"), why=operator.tail)
     simulate_evaluations(store, small_base, decode(ModelVersion, space.get(f"modelversions/{first}")), "north", "south")
-    second = space.until(lambda: [name for name in in_phase(space, "Ready") if name != first], why=operator.tail)[0]
-    second_version = space.get(f"modelversions/{second}")
-    assert [entry["hospital"] for entry in second_version["spec"]["visits"]] == ["north", "south"]
-    assert second_version["status"]["head"]["kind"] == "hospitals"
-    evaluation = space.get(f"modelversions/{first}")["status"]["evaluation"]
-    assert set(evaluation["hospitals"]) == {"north", "south"}
+    evaluated = {"north", "south"}
+    path = f"modelversions/{first}"
+    space.until(lambda: set(space.get(path)["status"]["evaluation"]["hospitals"]) == evaluated, why=operator.tail)
     assert verify_release(store.release(first), authority / "ca.crt").ok, "it is signed, and signed again"
 
     north = f"datavectors/{space.items('datavectors')[0]['metadata']['name']}"
@@ -81,22 +81,27 @@ def test_retrained_vector_builds_next_generation_and_is_erased_when_its_start_is
     store.import_base(base.path)
     start_kubelet(volumes={CLAIM: store.root})
     operator = start_operator()
-    space.apply(manifest(policy(base="part", quiet=0, together=1)))
+    space.apply(manifest(policy(base="part", quiet=0, generations=1)))
     arrive(base, "north", "south")
     (first,) = space.until(lambda: in_phase(space, "Ready"), why=operator.tail)
-    retrained = deliver(store, base, "north", sequence=2)
-    spec = retrained.spec.model_copy(update={"start": first, "generation": 1})
-    record(space, retrained.model_copy(update={"spec": spec}))
+    for hospital in ("south", "north"):
+        expected = f"Retraining: {int(hospital == 'north')} of 2 have retrained; waiting for north"
+        space.until(lambda expected=expected: waiting_for(space).startswith(expected), why=operator.tail)
+        retrained = deliver(store, base, hospital, sequence=2)
+        spec = retrained.spec.model_copy(update={"start": first, "generation": 1})
+        record(space, retrained.model_copy(update={"spec": spec}))
     second = space.until(lambda: [name for name in in_phase(space, "Ready") if name != first], why=operator.tail)[0]
     second_spec = space.get(f"modelversions/{second}")["spec"]
     assert (second_spec["start"], second_spec["generation"]) == (first, 1)
     assert sorted((entry["hospital"], entry["held"]) for entry in second_spec["inputs"]) == [
-        ("north", False), ("north", True), ("south", True),
+        ("north", False), ("north", True), ("south", False), ("south", True),
     ]  # fmt: skip
-    expected_message = f"{second} is Ready, generation 1, 1 of 2 hospitals have retrained (not yet: south)"
-    expected_message += "; asked to retrain for generation 1: south"
-    space.until(lambda: waiting_for(space) == expected_message, why=operator.tail)
-    (south,) = (data_vector for data_vector in space.items("datavectors") if data_vector["spec"]["hospital"] == "south")
+    space.until(lambda: waiting_for(space).startswith("Evaluating: 0 of 2 have evaluated"), why=operator.tail)
+    south = next(
+        data_vector
+        for data_vector in space.items("datavectors")
+        if data_vector["spec"]["hospital"] == "south" and "start" not in data_vector["spec"]
+    )
     space.patch(f"datavectors/{south['metadata']['name']}", {"spec": {"consent": "Withdrawn"}})
     space.until(lambda: set(phases(space).values()) == {"Revoked"}, why=operator.tail)
     name = f"datavectors/{retrained.name}"
@@ -118,7 +123,7 @@ def test_helm_wait_succeeds_without_hospitals_and_invalid_policy_reports_failure
     for name in ("small", "later"):
         space.until_condition(f"mergepolicies/{name}", "Ready", why=operator.tail)
     assert [kstatus(merge_policy) for merge_policy in space.items("mergepolicies")] == ["Current", "Current"]
-    assert condition(space.get("mergepolicies/small"), "ModelAvailable")["message"].startswith("0 of 2 hospitals")
+    assert condition(space.get("mergepolicies/small"), "ModelAvailable")["message"].endswith("waiting for 2 hospitals")
 
     method = {"name": "sum", "parameters": {"scael": 2}}
     space.patch("mergepolicies/small", {"spec": {"method": method}})

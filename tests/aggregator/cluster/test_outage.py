@@ -15,7 +15,7 @@ import yaml
 
 from devcluster.local.control_plane import ControlPlane
 from devcluster.ports import free_port
-from tests.aggregator.samples import policy
+from tests.aggregator.cluster.policies import hasty_policy
 from tests.cluster.aggregation import (
     CLAIM,
     RunningOperator,
@@ -55,7 +55,7 @@ def test_operator_survives_api_server_outage_during_a_job(
     node = start_kubelet(volumes={CLAIM: store.root})
     operator = start_operator()
     node.hold()
-    space.apply(manifest(policy(base="small", quiet=0, together=1)))
+    space.apply(manifest(hasty_policy(base="small", together=1)))
     arrive(small_base, "north", "south")
     space.until(lambda: [pod["status"]["phase"] for pod in space.items("pods")] == ["Running"], why=operator.tail)
     (first,) = phases(space)
@@ -89,7 +89,7 @@ def test_deletion_during_network_partition_is_noticed_after_reconnect(
     arrive(small_base, "north", "south", "west")
     operator = RunningOperator(kubeconfig, space, store.root, tmp_path / "operator.log")
     try:
-        space.apply(manifest(policy(base="small", quiet=0, together=1)))
+        space.apply(manifest(hasty_policy(base="small", together=1)))
         (first,) = space.until(lambda: in_phase(space, "Ready"), why=operator.tail)
         link.set("refuse")
         (west,) = (
@@ -121,7 +121,7 @@ def test_outdated_crds_are_reported_and_block_changes_until_upgraded(
         space.kubectl("apply", "--filename=-", input=crd)
         space.until(lambda: "waitingFor" not in space.kubectl("explain", "mergepolicies.status"))
         operator = start_operator(metrics_port=port)
-        space.apply(manifest(policy(base="small", quiet=0)))
+        space.apply(manifest(hasty_policy(base="small")))
         arrive(small_base, "north", "south")
         ready = space.until(
             lambda: (current := condition(space.get("mergepolicies/brain"), "Ready")) and current, why=operator.tail
@@ -156,14 +156,14 @@ def test_resources_are_restored_after_crds_are_deleted_and_reinstalled(
     start_kubelet(volumes={CLAIM: store.root})
     log = tmp_path / "operator.log"
     with closing(RunningOperator(space.grant("operator"), space, store.root, log, grace_seconds=2)) as operator:
-        space.apply(manifest(policy(base=small_base.digest, quiet=0, together=1)))
+        space.apply(manifest(hasty_policy(base=small_base.digest, together=1)))
         arrive(small_base, "north", "south", "west")
         space.until(lambda: in_phase(space, "Ready"), why=operator.tail)
         north = next(data_vector["metadata"]["name"] for data_vector in space.items("datavectors"))
         space.patch(f"datavectors/{north}", {"spec": {"consent": "Withdrawn"}})
         space.until(lambda: in_phase(space, "Revoked") and in_phase(space, "Ready"), why=operator.tail)
         space.until_condition(f"datavectors/{north}", "Erased", why=operator.tail)
-        space.until(lambda: "is Ready" in waiting_for(space), why=operator.tail)
+        space.until(lambda: "is served" in waiting_for(space), why=operator.tail)
         before = objects()
         files = set(store.root.glob("[bv]*/*/*"))
         try:

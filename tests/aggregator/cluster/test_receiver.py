@@ -78,7 +78,7 @@ def create_ready_version(space: Namespace, store: Store, base: BaseModelFolder, 
     entry = {"dataVector": vector, "hospital": "north", "digest": digest, "sampleCount": 10}
     spec = {
         "policyRef": "small", "baseModelRef": base.digest, "method": {}, "body": 64 * "0",
-        "inputs": [{**entry, "toldCount": 10}], "inputsHash": 64 * "0",
+        "inputs": [entry], "inputsHash": 64 * "0",
     }  # fmt: skip
     model_version = ModelVersion.parse({"metadata": {"name": "small-1"}, "spec": spec})
     (store.release(model_version.name) / "1").mkdir(parents=True)
@@ -100,7 +100,7 @@ def test_uploads_and_withdrawals_work_while_operator_is_down_and_sync_afterwards
     merged = send(north)
     space.until(lambda: consents(space), why=operator.tail)
     assert send(north) == Delivery(merged.vector, 0)
-    until(lambda: "1 of 2 hospitals" in north.describe().policies[0].waiting_for, "what the policy waits for")
+    until(lambda: "1 of 2 have uploaded" in north.describe().policies[0].waiting_for, "what the policy waits for")
     released = create_ready_version(space, store, small_base, merged.vector)
     until(lambda: can_get_release(south), "the release")
     operator.kill()
