@@ -27,7 +27,7 @@ from datavector.release import PROBES_FILE
 from datavector.release.checksums import write_checksums
 from datavector.release.verify import verify_release
 from datavector.wire.names import SUBMIT_EVALUATION, EvaluationReceipt, EvaluationReport
-from datavector.wire.v1.exchange_pb2 import FileInfo
+from datavector.wire.v1.exchange_pb2 import AgentLimits, FileInfo
 from tests.aggregator.receiver.evaluating_hospital import IMAGES, Hospital
 from tests.aggregator.samples import policy
 from tests.datavector.release.test_multilabel import result_with_signal
@@ -217,7 +217,8 @@ def test_poll_is_repeated_if_its_version_is_erased_before_the_reply(
         await offer_evaluation(*arguments)
 
     monkeypatch.setattr(receiver.receiver, "_offer_evaluation", reconcile_and_offer)
-    offer = connect(receiver.address, "west", patience_seconds=None).poll()
+    only_evaluates = AgentLimits(training_refusal="training.enabled")
+    offer = connect(receiver.address, "west", patience_seconds=None).poll(limits=only_evaluates)
     assert offer.version == receiver.release().name != first_version.name
 
 
