@@ -147,7 +147,11 @@ class VersionStatus(FrozenModel):
     is_last: bool = Field(
         alias="last", default=False, description="True for the last model of an update, which hospitals evaluate."
     )
-    is_interim: bool = Field(alias="interim", default=False, description="True while its update is still running.")
+    is_interim: bool = Field(
+        alias="interim",
+        default=False,
+        description="True while its update is still running, unless it is a last model that succeeds a finished one.",
+    )
     evaluation: Evaluation | None = Field(default=None, description="Scores on held-out images.")
     weights_sha256: str = Field(default="", description="SHA-256 of the merged weights.")
     release_digest: str = Field(default="", description="Digest of the release's immutable files: model and labels.")

@@ -54,20 +54,12 @@ def collect(state: PolicyState, update: UpdateStatus, now: datetime) -> Step:
     missed = slots.keys() - delivered - has_nothing_new
     update = _awaiting(state, update, delivered, lambda name: state.agent(name).training_refusal, has_nothing_new)
     update = update.changed(missing_vectors=missing or None, missed_collection=_listed(missed))
-    deadline = _deadline(state, update, now)
-
+    update = _with_collecting_deadline(state, update, now)
     is_triggered = update.reason is UpdateReason.FIRST_MODEL and not spec.expected_members
-    if is_triggered:
-        update = update.changed(awaited_hospitals=None, enough_at=None if missing else update.enough_at or now)
-    elif update.reason is UpdateReason.FIRST_MODEL and not missing:
-        update = update.changed(enough_at=update.enough_at or now)
-    elif not state.served and state.merges and state.merges[-1].status.phase is not Phase.READY:
-        deadline = update.step_started_at  # clients have lost their model
-    if update.reason is UpdateReason.FIRST_MODEL:
-        deadline = _first_deadline(state, update, now)
-    update = update.changed(waits_until=deadline)
+    if is_triggered:  # nobody knows yet who else will come
+        update = update.changed(awaited_hospitals=None)
 
-    is_late = deadline is not None and now >= deadline
+    is_late = update.waits_until is not None and now >= update.waits_until
     is_over = not missing and (is_late or not (update.awaited_hospitals or is_triggered))
     # Hospitals that have yet to join will bring new vectors anyway.
     return Step(update, is_over, merge, _top_up_request(state, update, merge, missing - missing_hospitals, now))
@@ -176,17 +168,22 @@ def _deadline(state: PolicyState, update: UpdateStatus, now: datetime) -> dateti
     return discard_future(update.step_started_at, now) + state.policy.spec.generations.max_wait
 
 
-def _first_deadline(state: PolicyState, update: UpdateStatus, now: datetime) -> datetime | None:
-    """Return the deadline for collecting a first model, which counts from when it has enough."""
+def _with_collecting_deadline(state: PolicyState, update: UpdateStatus, now: datetime) -> UpdateStatus:
+    """Set the deadline of collecting. For a first model it counts from when the step has enough."""
     spec = state.policy.spec
-    if update.enough_at is None:
-        return None
-    enough_at = discard_future(update.enough_at, now)
+    if update.reason is not UpdateReason.FIRST_MODEL:
+        has_lost_model = not state.served and state.merges and state.merges[-1].status.phase is not Phase.READY
+        return update.changed(waits_until=update.step_started_at if has_lost_model else _deadline(state, update, now))
+    if update.missing_vectors and not (spec.expected_members and update.enough_at):
+        return update.changed(enough_at=None, waits_until=None)
+    enough_at = discard_future(update.enough_at or now, now)
     if spec.expected_members:
-        return enough_at + max(FOUNDERS_WAIT, spec.generations.max_wait)
-    last_arrival = max(discard_future(vector.arrived_at, now) for vector in state.first_vectors.values())
-    quiet_at = last_arrival + timedelta(seconds=spec.trigger.quiet_period_seconds)
-    return min(quiet_at, enough_at + timedelta(seconds=spec.trigger.max_wait_seconds))
+        deadline = enough_at + max(FOUNDERS_WAIT, spec.generations.max_wait)
+    else:
+        last_arrival = max(discard_future(vector.arrived_at, now) for vector in state.first_vectors.values())
+        quiet_at = last_arrival + timedelta(seconds=spec.trigger.quiet_period_seconds)
+        deadline = min(quiet_at, enough_at + timedelta(seconds=spec.trigger.max_wait_seconds))
+    return update.changed(enough_at=enough_at, waits_until=deadline)
 
 
 def _top_up_request(

@@ -62,9 +62,10 @@ def plan_versions(state: PolicyState, now: datetime) -> list[Action]:
 def mark_as_last(state: PolicyState, version: ModelVersion, now: datetime) -> list[Action]:
     """Make a Ready version its update's last model, unless it is already.
 
-    It may be from an earlier update, as after a change of the policy is reverted. It then becomes the newest again.
+    A last model that succeeds a finished one is finished too. A version from an earlier update, as after a change of
+    the policy is reverted, becomes the newest again.
     """
-    last = version.with_status(is_last=True)
+    last = version.with_status(is_last=True, is_interim=version.status.is_interim and not state.finished_model)
     if version is not state.merges[-1]:
         last = last.with_status(ready_at=_newest_time(state, now))
         if not version.status.is_last:  # clients may have had it as an interim model, which passes fewer checks
@@ -214,10 +215,11 @@ def _quarantine(outliers: Mapping[str, str], state: PolicyState, now: datetime) 
 
 
 def _end_interim(state: PolicyState) -> list[Action]:
+    """Unmark the versions of an update that has ended. If another has replaced it, that one finishes its parents."""
     update = state.policy.status.update
+    interim = [version for version in state.versions if version.status.is_interim]
     if update and update.is_running:
-        return []
-    interim = (version for version in state.versions if version.status.is_interim)
+        interim = [version for version in interim if version.status.is_last and version.name != update.version]
     return [SaveStatus(version.with_status(is_interim=False), is_silent=True) for version in interim]
 
 

@@ -69,10 +69,10 @@ def _describe_step(state: PolicyState, update: UpdateStatus, now: datetime) -> s
         return _naming(f"{start}; waiting for any of {{}}", request.hospitals)
     if not missing:
         return f"{start}; merging at {deadline} unless more arrive" if deadline else start
+    cause = ", as a vector is quarantined" if state.vectors.quarantined else ""
     if len(state.first_vectors) >= state.policy.spec.trigger.min_hospitals:
-        return f"{start}; waiting for a cohort, and no other hospital accepts top-ups"
-    quarantine = ", as a vector is quarantined" if state.vectors.quarantined else ""
-    return f"{start}; waiting for {format_count(missing, 'more hospital')}{quarantine}"
+        return f"{start}; waiting for a cohort{cause or ', and no other hospital accepts top-ups'}"
+    return f"{start}; waiting for {format_count(missing, 'more hospital')}{cause}"
 
 
 def _naming(template: str, hospitals: Collection[str]) -> str:

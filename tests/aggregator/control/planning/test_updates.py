@@ -284,6 +284,15 @@ def test_first_model_waits_for_expected_members_ten_days_after_it_has_enough(wai
     assert planner.merges == ["a-1 b-1 c-1"]
 
 
+def test_quarantine_does_not_restart_the_ten_days():
+    planner = Planner(expectedMembers=[*"abcd"])
+    planner.outliers = {"b-1"}
+    planner.upload("ab")
+    planner.wait(11 * DAY)
+    planner.upload("c")
+    assert planner.merges == ["a-1 c-1"]
+
+
 def test_collecting_ends_as_soon_as_it_has_enough_if_a_withdrawal_leaves_no_model():
     planner = Planner.with_model("abcd")
     planner.withdraw("d")
@@ -440,7 +449,18 @@ def test_finished_model_is_replaced_only_by_a_last_model():
     planner = collecting("abc")
     assert planner.state.served is planner.state.merges[1]
     planner.retrain("abc")
-    assert planner.state.served is planner.newest
+    assert planner.state.finished_model is planner.newest, "although it is still being evaluated"
+
+
+def test_last_model_is_finished_once_its_update_is_replaced_and_a_parent_is_not():
+    planner = retraining()
+    planner.upload("a", mark=1)
+    assert planner.state.served.status.is_interim
+    planner.upload("bc")
+    planner.retrain("abc")
+    planner.wait(HOUR)
+    planner.edit(method={"name": "mean"})
+    assert planner.state.finished_model is planner.newest
 
 
 def test_parent_model_is_served_once_the_finished_model_is_revoked():

@@ -261,7 +261,8 @@ spec:
                 description: True for the last model of an update, which hospitals evaluate.
                 type: boolean
               interim:
-                description: True while its update is still running.
+                description: True while its update is still running, unless it is a last model that succeeds a finished
+                  one.
                 type: boolean
               evaluation:
                 description: Scores on held-out images.
