@@ -51,9 +51,6 @@ class LinearHead:
         """Read the head from a file of weights."""
         return cls(file.read(f"{base.head}.weight"), file.read(f"{base.head}.bias"), base.classes)
 
-    def to_network(self) -> tuple[FloatArray, FloatArray]:
-        return self.weight, self.bias
-
     def tensors(self, base: BaseModelFolder) -> dict[str, FloatArray]:
         """Return the weight and bias by their names in a state dict."""
         return {f"{base.head}.weight": self.weight, f"{base.head}.bias": self.bias}

@@ -25,7 +25,6 @@ from aggregator.store.inbox import View
 from datavector.apps.serving.http import read_form
 from datavector.apps.serving.web_ui import _histories
 from datavector.release.checksums import write_checksums
-from datavector.release.formatting import PROVISIONAL_WARNING
 from datavector.status.overview import (
     FORBIDDEN_MESSAGE,
     MODEL_ONLY_MESSAGE,
@@ -134,8 +133,8 @@ def test_page_opens_with_contributors_missing_members_performance_and_next_step(
 
 def test_without_member_list_only_connected_hospitals_of_no_other_model_are_missing():
     progress = {
-        "lesions": Progress({"north": "guest"}, {}, False, []),
-        "mri": Progress({"west": "guest"}, {}, True, []),
+        "lesions": Progress({"north": "100 images"}, {}, False, []),
+        "mri": Progress({"west": "100 images"}, {}, True, []),
     }
     overview = Overview(
         hospitals=[Hospital(name, seen="today") for name in ("north", "west", "idle")], progress=progress
@@ -366,10 +365,7 @@ def test_page_returns_404_without_web_option(server: Server):
 def test_page_works_for_single_release_without_store(make_release: Callable[[str], Path]):
     with serving(make_release("brain-1"), "--web") as server:
         text = text_of(get(server.url)[1])
-    assert (
-        f"brain-1 is served. {PROVISIONAL_WARNING} The model has not been evaluated yet. Its report has the details."
-        in text
-    )
+    assert "brain-1 is served. The model has not been evaluated yet. Its report has the details." in text
     assert MODEL_ONLY_MESSAGE in text
 
 
