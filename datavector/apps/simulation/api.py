@@ -34,6 +34,7 @@ from datavector.apps.simulation.schedule import Schedule
 from datavector.apps.simulation.timeline import ScheduledRun
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.timm_spec import ModelArguments
+from datavector.artifacts.training_recipe import Recipe
 from datavector.base_creation.create_base import NetworkOptions
 from datavector.data.predictions_csv import PREDICTIONS_FILE, write_predictions
 from datavector.errors import DataVectorError, UsageError
@@ -156,6 +157,7 @@ def simulate(
         chosen = {"task": is_multilabel, "images_per_case": images_per_case != 1, "reference_images": reference_images}
         _reject_beside_base([*options, *(keyword for keyword, is_chosen in chosen.items() if is_chosen)])
     network = _network_options(options)
+    Recipe().with_options(network)  # rejects a value that is out of range, before anything is written
     kinds = parse_rows(rows)
     if expect_members and schedule is None:
         raise UsageError("--expect-members needs --schedule", remedy="give both, or neither")

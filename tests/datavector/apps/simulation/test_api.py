@@ -203,7 +203,10 @@ def test_simulate_supports_multilabel_and_case_level_labels(simulate, images, tm
                 if "task" in label_options and label == "nevus":
                     label = "No Finding"
                 writer.writerow((image, label, f"{name}-{label}-{int(image.stem) // 2}", name))
-    result = simulate(manifest, test=None, rows="merged,fed3r,pooled", rounds=2, generations=0, **label_options)
+    recipe = {"epochs": 4, "learning_rate": 1e-3}  # without a reference set, the shared head is random
+    result = simulate(
+        manifest, test=None, rows="merged,fed3r,pooled", rounds=2, generations=0, **recipe, **label_options
+    )
     assert 0.15 <= result.test_patients / 90 <= 0.45  # a fifth of each class; with findings, also of their absence
     assert result.test_images == result.test_patients * (1 if "images_per_case" in label_options else 2)
     assert [row.kind for row in result.rows] == ["merged", "fed3r", "fedavg", "pooled"]

@@ -31,7 +31,7 @@ def federation(tmp_path, monkeypatch):
     """Two hospitals without validation splits, with two generations of two epochs each."""
     register_tiny_dinov2(monkeypatch)
     base = small_base(tmp_path / "base", tuple(CLASSES))
-    settings = load_agent_settings(None, {"training.epochs": 2})
+    settings = load_agent_settings(None, {"training.epochs": 2, "training.precision": "float32"})
     hospitals = {}
     for seed, (name, size) in enumerate(SIZES.items()):
         draw_images(tmp_path / name, seed=seed, images=size // 3)
