@@ -15,7 +15,7 @@ from agent.participant import Loop, Participant
 from agent.runtime import Agent
 from agent.settings import AgentSettings
 from agent.state_folder import StateFolder
-from aggregator.store.updates import UpdateRecords
+from aggregator.store.updates import read_agents
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.backbones.factory import build_model
 from datavector.errors import Interrupted
@@ -98,7 +98,7 @@ class Hospital:
 
     @property
     def status(self):
-        return UpdateRecords(self._receiver.store, "small").agents()[self.agent.client.hospital]
+        return read_agents(self._receiver.store, "small")[self.agent.client.hospital]
 
     def relabel(self, count: int = 4) -> None:
         for file in self.files[:count]:

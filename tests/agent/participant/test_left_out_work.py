@@ -16,7 +16,7 @@ from aggregator.control.planning.input_status import mark_quarantined
 from aggregator.resources.common import utc_now
 from aggregator.store.backup_layout import BACKUP_NAME_FORMAT, format_backup_time
 from aggregator.store.inbox import View
-from aggregator.store.updates import UpdateRecords
+from aggregator.store.updates import read_agents
 from datavector.commands.main import command_line
 from datavector.errors import AlreadyWithdrawn
 from datavector.release.lineage import read_description
@@ -166,7 +166,7 @@ def test_agent_repeats_a_withdrawal_of_results_that_the_aggregator_lacks(consort
     consortium.receiver.reconcile()
     assert consortium.evaluation["hospitals"].keys() == {"north", "south"}
     (policy,) = consortium.receiver.registry.policies()
-    assert UpdateRecords(consortium.receiver.store, policy.name).agents()["west"].evaluation_refusal, "no step waits"
+    assert read_agents(consortium.receiver.store, policy.name)["west"].evaluation_refusal, "no step waits"
     assert "west" not in consortium.status
 
 
