@@ -50,7 +50,7 @@ def test_listed_line_numbers_show_uploaded_content(state, small_base, capsys):
 
     assert "6  a" in show("sending announcement")
     vector = show("sending vector")
-    assert all(spec.name in vector for spec in small_base.layout.tensors)
+    assert all(spec.name in vector for spec in small_base.vector_layout.tensors)
     evaluation = show("sending evaluation")
     assert "7  a -> a" in evaluation
     assert "2  b -> a" in evaluation

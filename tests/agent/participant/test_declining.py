@@ -79,7 +79,7 @@ def test_running_agent_trains_nothing_for_a_retired_base_model_and_follows_the_m
     north = hospital("north")
     north.run(2)
     assert (trainings, north.agent.state.ledger.entries()) == ([], [])
-    assert caplog.text.count("is retired") == 1
+    assert caplog.text.count("not training: the base model small is retired") == 1
     assert not north.status.training_refusal, "the successor's first update must wait for it"
     move_policy(receiver, successor)
     north.run(1)
