@@ -18,7 +18,7 @@ from agent.migrations import read_history
 from agent.settings import AgentSettings
 from agent.state_folder import StateFolder
 from datavector.artifacts.base_model import Input
-from datavector.artifacts.training_recipe import CNN_RECIPE, full_fine_tuning_recipe
+from datavector.artifacts.training_recipe import Recipe
 from datavector.data import ImageDataset, ImageId, ImageRecord
 from datavector.data.image_identity import short_digest
 from datavector.labels import Classes
@@ -38,7 +38,7 @@ def make_records(root: Path, patients: int) -> list[ImageRecord]:
 
 
 def split_records(records: list[ImageRecord], settings: AgentSettings) -> dict[str, list[ImageRecord]]:
-    images = assign_splits(ImageDataset(records, CLASSES), settings, CNN_RECIPE)
+    images = assign_splits(ImageDataset(records, CLASSES), settings, Recipe(trains_on_validation=False))
     return {name: [*images.subset(name).records] for name in ("train", "val", "test")}
 
 
@@ -201,7 +201,7 @@ def test_corrupt_history_file_reads_as_empty_and_incomplete(tmp_path: Path, cont
 def test_patient_trained_under_new_recipe_is_not_tested_under_older_recipe(tmp_path: Path) -> None:
     settings = make_agent_settings(tmp_path, tmp_path / "data")
     records = make_records(tmp_path / "data", 1000)
-    split = assign_splits(ImageDataset(records, CLASSES), settings, full_fine_tuning_recipe(any_orientation=False))
+    split = assign_splits(ImageDataset(records, CLASSES), settings, Recipe())
     state = StateFolder(settings.state)
     TrainingHistory.read(state).after_training(split.subset("train"), tmp_path / "data", "0" * 64).write(state)
     assert len(split.subset("test")) == 399
@@ -222,7 +222,7 @@ def test_trained_patient_later_marked_as_test_is_excluded_from_all_splits(tmp_pa
 
 def test_limited_test_split_keeps_its_patients_when_the_data_double(tmp_path: Path) -> None:
     settings = make_agent_settings(tmp_path, tmp_path / "data")
-    recipe = full_fine_tuning_recipe(any_orientation=False)
+    recipe = Recipe()
     state = StateFolder(settings.state)
     first, doubled = (ImageDataset(make_records(tmp_path / "data", count), CLASSES) for count in (1000, 2000))
     before = assign_splits(first, settings, recipe)

@@ -46,6 +46,12 @@ def receiver(start_receiver, tmp_path_factory, monkeypatch, task):
     return start_receiver(BaseModelFolder.load(build_once(f"recovery-{task}", tmp_path_factory, make)), poll_seconds=60)
 
 
+def skip_retraining(receiver, **spec) -> None:
+    """Make the first merge an update's last model."""
+    (base,) = receiver.store.bases()
+    receiver.registry.set_policies([policy_for_base(base, generations={"most": 0}, **spec)])
+
+
 class Hospital:
     """A running agent whose pauses take no time. The test acts while it sleeps."""
 
@@ -157,7 +163,7 @@ def consenting(hospital):
 
 @pytest.fixture
 def north(consenting, receiver, trainings):
-    """A hospital that is about to be asked for an evaluation and a retraining. `trainings[0]` is its first one."""
+    """A hospital that is about to be asked for a retraining. `trainings[0]` is its first one."""
     north = consenting("north")
     north.run(1)
     consenting("south").run(1)
@@ -180,9 +186,7 @@ def take_turns(receiver):
 @pytest.fixture
 def members(consenting, receiver, take_turns):
     """North and south, which have both evaluated an update's last model."""
-    (policy,) = receiver.registry.policies()
-    base = receiver.store.base(policy.spec.base_model_ref)
-    receiver.registry.set_policies([policy_for_base(base, generations={"most": 0})])
+    skip_retraining(receiver)
     hospitals = consenting("north"), consenting("south")
     take_turns(*hospitals)
     hospitals[0].configure(personalised_model=True)

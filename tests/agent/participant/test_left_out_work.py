@@ -20,7 +20,7 @@ from aggregator.store.updates import read_agents
 from datavector.commands.main import command_line
 from datavector.errors import AlreadyWithdrawn
 from datavector.release.lineage import read_description
-from tests.peers.serving import policy_for_base
+from tests.agent.participant.conftest import skip_retraining
 
 GATE = {"minHospitals": 2, "demands": [{"label": "melanoma", "measure": "auroc", "least": 0.9}]}
 
@@ -30,8 +30,7 @@ class Consortium:
 
     def __init__(self, hospital, receiver, **spec):
         self.receiver = receiver
-        (base,) = receiver.store.bases()
-        receiver.registry.set_policies([policy_for_base(base, generations={"most": 0}, **spec)])
+        skip_retraining(receiver, **spec)
         receiver.reconcile()
         self.north, self.south, self.west = map(hospital, ("north", "south", "west"))
         settings = self.west.agent.settings

@@ -26,10 +26,10 @@ from datavector.release import DESCRIPTION_FILE, REPORT_FILE
 from datavector.release.lineage import is_interim, read_description
 from datavector.release.personalised import is_personalised, release_of
 from datavector.utils.fs import write_json
+from tests.agent.participant.conftest import skip_retraining
 from tests.datavector.release.pages.page_checks import text_of
 from tests.integration.conftest import CLASSES, draw_images
 from tests.integration.processes import Process, until
-from tests.peers.serving import policy_for_base
 
 
 def folder_of(hospital):
@@ -201,8 +201,7 @@ def test_agents_page_the_models_report_and_evaluate_have_the_same_table(
 
 
 def test_personalised_model_is_marked_as_interim_only_while_its_release_is(consenting, receiver):
-    (base,) = receiver.store.bases()
-    receiver.registry.set_policies([policy_for_base(base, generations={"most": 0})])
+    skip_retraining(receiver)
     north, south = consenting("north"), consenting("south")
     north.configure(personalised_model=True)
     marks = []

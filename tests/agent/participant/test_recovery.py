@@ -18,6 +18,7 @@ from datavector.errors import DataError, DiskFull, TryAgain
 from datavector.release import DESCRIPTION_FILE
 from datavector.utils.fs import write_json
 from datavector.wire.causes import Cause
+from tests.agent.participant.conftest import skip_retraining
 
 
 @pytest.fixture
@@ -52,7 +53,11 @@ def test_agent_goes_on_without_damaged_new_images_until_they_are_repaired(hospit
     revoke = release(north)
     north.run()
     assert (north.status.failure, north.status.retraining_refusal) == (Cause.IMAGES, "")
-    assert "trying again after a failure: north (its images)" in waiting_for(receiver)
+    receiver.reconcile()
+    assert (
+        "trying again after a failure: north (its images)"
+        in receiver.registry.policies()[0].condition("AgentsWorking").message
+    )
     assert any(vector.spec.start for vector in receiver.records.vectors()), "it retrains on the earlier images"
     revoke()
     assert north.first_vectors == 1
@@ -84,11 +89,6 @@ def test_busy_aggregator_only_delays_the_first_upload(hospital, monkeypatch):
         north.run(1)
     north.run()
     assert north.first_vectors == 1
-
-
-def waiting_for(receiver) -> str:
-    receiver.reconcile()
-    return receiver.registry.policies()[0].status.waiting_for
 
 
 @pytest.mark.parametrize(("watch", "count"), [(True, 6), (False, 6), (False, 1)])
@@ -155,6 +155,7 @@ def test_refused_reports_do_not_use_up_the_daily_limit(hospital, release, receiv
     settings = north.agent.settings
     evaluation = settings.evaluation.model_copy(update={"max_per_day": 2})
     north.agent.settings = settings.model_copy(update={"evaluation": evaluation})
+    skip_retraining(receiver)
     north.run(1)
     release(north)
     with monkeypatch.context() as patch:
@@ -252,7 +253,7 @@ def test_single_run_fails_after_a_failed_retraining_and_tells_the_aggregator(hos
     monkeypatch.setattr("torch.save", Mock(side_effect=OSError(errno.ENOSPC, "No space left on device")))
     with pytest.raises(DiskFull):
         north.run_once()
-    assert (north.status.failure, bool(north.status.last_evaluated)) == (Cause.DISK, True)
+    assert north.status.failure == Cause.DISK
 
 
 def test_single_run_succeeds_if_its_retraining_is_only_postponed(hospital, release, monkeypatch, caplog):

@@ -38,10 +38,10 @@ def divide(route: str, folder: Path) -> tuple[set[str], set[str]]:
         images = split(ImageDataset.read(folder, OPTIONS))
         parts = images.subset("train", "val"), images.subset("test")
     elif route == "base create":
-        labelled = read_labelled_split(folder, OPTIONS, INPUT)
-        held_out = ImageDataset(labelled.held_out.records)
+        records = read_labelled_split(folder, OPTIONS, INPUT).records
+        held_out = ImageDataset([record for record in records if record.split != "train"])
         test_set = held_out.subset("test") or held_out  # a given test split comes on top of the chosen images
-        parts = {*labelled.train_set.records, *held_out} - {*test_set}, test_set
+        parts = {*records} - {*test_set}, test_set
     else:
         settings = AgentSettings.model_construct(data=Data(path=folder))
         partition = read_partition(Sources([folder], num_hospitals=2), OPTIONS, settings)
