@@ -212,7 +212,7 @@ class PrivacySettings(Section):
         default=10,
         gt=0,
         description="Maximum distance of a merged model from the base model, less its noise, as a multiple of that of "
-        "this hospital's own model. Benign models stay below 3, unless this hospital learnt far less than the others.",
+        "this hospital's own model. Honest models stay below it, unless this hospital learnt far less than others.",
     )
     min_noise: float | None = Field(
         default=None,

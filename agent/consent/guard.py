@@ -115,7 +115,7 @@ class ConsentGuard:
 
     Args:
         stop: the agent's stop signal, which interrupts a running check.
-        update: the number of the aggregator's latest cycle of merging and retraining; 0 if it is unknown.
+        update: the number of the aggregator's latest update; 0 if it is unknown.
     """
 
     def __init__(self, settings: AgentSettings, base: BaseModelFolder, stop: threading.Event, update: int = 0) -> None:

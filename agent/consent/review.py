@@ -195,7 +195,7 @@ def review_images(
     """Index the hospital's data again, and compare them with `roster`, the list of images that the agent works with.
 
     Args:
-        update: the number of the aggregator's latest cycle of merging and retraining; 0 if it is unknown.
+        update: the number of the aggregator's latest update; 0 if it is unknown.
         read_only: do not save the digests of new files.
         on_batch: called after each batch of files is hashed. It may raise to stop the check.
     Raises:

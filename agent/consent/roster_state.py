@@ -48,8 +48,7 @@ class Trained:
 
     Attributes:
         vector: the vector's SHA-256.
-        last_update: the aggregator numbers its cycles of merging and retraining ("updates"). This is the latest cycle
-            in which the agent used these images, or 0 if there is none.
+        last_update: the latest update in which the agent used these images, or 0 if there is none.
     """
 
     vector: str
@@ -64,8 +63,7 @@ class Outdated:
     The agent never uploads that vector again. A copy that the aggregator already has stays in use until it is replaced.
 
     Attributes:
-        kept_for_update: the aggregator numbers its cycles of merging and retraining ("updates"). This is the last cycle
-            that may use the vector, or 0 if not known yet. For a later cycle, the agent trains a new vector.
+        kept_for_update: the last update that may use the vector, or 0 if not known yet. A later one gets a new vector.
     """
 
     vector: str
@@ -79,7 +77,7 @@ RosterState = Untrained | TrainingBegun | Abandoned | Trained | Outdated
 def after_check(state: RosterState, update: int, *, has_lost_training_image: bool) -> RosterState:
     """Return the new `state`, after the agent has checked which of its images still have consent.
 
-    `update` is the number of the aggregator's latest cycle of merging and retraining, or 0 if it is unknown.
+    `update` is the number of the aggregator's latest update, or 0 if it is unknown.
     """
     match state:
         case TrainingBegun() if has_lost_training_image:

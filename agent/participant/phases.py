@@ -19,6 +19,7 @@ from agent.consent.guard import Permit
 from agent.training.finetune import TrainingInputs
 from agent.training.image_watch import ImageWatch
 from agent.transport.disclosure_ledger import Entry
+from datavector.wire.causes import Cause
 from datavector.wire.v1.exchange_pb2 import VectorInfo
 
 
@@ -76,11 +77,13 @@ class StandingBy:
     """The hospital has yet to rejoin, so the agent only polls, and neither trains nor evaluates.
 
     Attributes:
+        cause: what the aggregator is told.
         until: the `monotonic()` value at which the agent checks again whether it may take part.
         decisions: the hospital's withdrawals and rejoins before this phase began. If the hospital makes another, the
             agent checks without waiting for `until`.
     """
 
+    cause: Cause
     until: float
     decisions: list[Entry]
 

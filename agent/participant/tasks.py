@@ -163,12 +163,14 @@ class Participant:
             self.phase = Paused(self.phase.inputs)
 
     def stand_by(self) -> None:
-        """Stop training and evaluating, because the hospital has withdrawn from the federation.
+        """Stop training and evaluating, because the hospital has withdrawn, or was a guest.
 
         After a day, the agent checks whether it may resume. It checks sooner if a rejoin or another
         withdrawal appears in its log of what it has sent (`state.ledger`).
         """
-        self.phase = StandingBy(monotonic() + DAY, self.agent.state.ledger.decisions())
+        ledger = self.agent.state.ledger
+        cause = Cause.NOT_REJOINED if ledger.is_former_guest() else Cause.WITHDRAWAL
+        self.phase = StandingBy(cause, monotonic() + DAY, ledger.decisions())
         self.agent.withdrawal_replay.schedule_now()  # the aggregator may not have received the withdrawal
 
     # --- Polls
@@ -197,7 +199,7 @@ class Participant:
         settings = self.agent.settings
         phase = self.phase
         if isinstance(phase, StandingBy):
-            return Cause.NOT_REJOINED if self.agent.state.ledger.is_former_guest() else Cause.WITHDRAWAL
+            return phase.cause
         if not settings.training.enabled:
             return "training.enabled"
         if not isinstance(phase, Prepared):
@@ -208,7 +210,7 @@ class Participant:
 
     @property
     def images_read_for(self) -> int | None:
-        """The number of the aggregator's training cycle for which the agent has already looked for new images.
+        """The number of the update for which the agent has already looked for new images.
 
         The value is 0 while the agent has yet to look, or to deliver its vector. This asks the aggregator to wait for
         the hospital's new images. None means that the agent will not look for new images.
@@ -343,8 +345,7 @@ class Participant:
     # --- Helpers, and the remaining tasks
 
     def _guard(self, phase: Prepared) -> ConsentGuard:
-        # `update` is the number of the aggregator's current training cycle. The agent follows that number only in the
-        # phase Participating. In earlier phases, pass 0, which means "unknown".
+        # The agent follows the update's number only in the phase Participating.
         update = phase.watch.update.number if isinstance(phase, Participating) else 0
         return ConsentGuard(self.agent.settings, phase.inputs.base, self.agent.stop, update)
 

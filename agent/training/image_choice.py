@@ -69,7 +69,7 @@ def calls_for_new_vector(review: Review, update: NextUpdate) -> bool:
     """Whether the hospital's images have changed enough to train a new vector from the base model.
 
     True if images were added or edited, or if many were lost. The removal of only a few training images counts only
-    from the aggregator's next cycle of merging and retraining (`update`) onwards. If it counted at once, a single
+    from the next update onwards. If it counted at once, a single
     patient who withdraws consent would make all hospitals train again.
     """
     state = review.roster.state
@@ -161,9 +161,9 @@ def take_current_images(
 
 
 def _must_wait(settings: AgentSettings, policy: PolicyInfo) -> bool:
-    """Whether new images must stay unused until the aggregator's next training cycle (`next_update`).
+    """Whether new images must stay unused until the next update.
 
-    An offline agent never waits. Its messages travel on removable media, so it would hear of that cycle too late.
+    An offline agent never waits. Its messages travel on removable media, so it would hear of that update too late.
     """
     return policy.next_update.new_images_wait and not settings.offline_dir
 

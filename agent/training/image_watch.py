@@ -12,13 +12,12 @@ from datavector.wire.v1.exchange_pb2 import NextUpdate
 class ImageWatch:
     """Decides when the agent scans the hospital's data for new images.
 
-    The aggregator works in numbered cycles of merging and retraining ("updates"). The agent scans once per cycle, and
-    then daily for as long as the aggregator accepts new images.
+    The agent scans once per update, and then daily for as long as the aggregator accepts new images.
 
     Attributes:
         is_enabled: the setting `data.watch`. Even if it is off, the agent scans while `has_waiting_images` is set, or
-            if the aggregator keeps a minimum interval between cycles (`update.is_paced`).
-        update: the latest cycle's number, and whether the aggregator accepts new images now.
+            if the aggregator keeps a minimum interval between updates (`update.is_paced`).
+        update: the latest update's number, and whether the aggregator accepts new images now.
         read_at: the `monotonic()` value when the images were last read.
         has_waiting_images: whether the agent found new images at `read_at`, but had to leave them for a later training.
         is_scan_unfinished: whether the last scan failed, and so must be repeated.
@@ -35,7 +34,7 @@ class ImageWatch:
 
     @property
     def read_for(self) -> int | None:
-        """The number of the aggregator's training cycle (`update.number`) in which the agent last looked for images.
+        """The number of the update in which the agent last looked for images.
 
         The value is 0 if the agent has yet to look for new images, and None if it does not look for them at all.
         """

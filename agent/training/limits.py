@@ -22,11 +22,10 @@ def _min_noise(settings: AgentSettings, base: BaseModelFolder) -> float:
 def describe_base_obstacle(settings: AgentSettings, base: BaseModelFolder) -> str:
     """Say why the agent does not train this base model, and what to do; "" if it does."""
     if base.is_retired:
+        repin = ", and then set base to its digest" if settings.base else ""
         return (
             f"the base model {base.name} is retired, so only its releases are evaluated; ask the aggregator's team to "
-            "move to its successor (`datavector base upgrade`)"
-            + ", and then set base to its digest"
-            * bool(settings.base)
+            f"move to its successor (`datavector base upgrade`){repin}"
         )
     if lacks_noise(settings, base):
         return (

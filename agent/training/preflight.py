@@ -200,7 +200,7 @@ def check_state(settings: AgentSettings) -> str:
 def check_consent(ledger: Ledger, base_digest: str) -> str:
     """Check that the hospital has not withdrawn from the federation.
 
-    Return a line that lists the training rounds (generations) of the vectors that it has sent and not withdrawn.
+    Return a line that lists the generations of the vectors that it has sent and not withdrawn.
     """
     ledger.require_consent(base_digest)
     generations = sorted({announcement.get("generation", 0) for announcement in ledger.announcements(base_digest)})

@@ -64,8 +64,7 @@ def retrain(
     delete_retraining_files(agent, keep=folder)
     settings = agent.settings.training
     origin = describe_start(start)
-    # `generation` is the training round, and is 0 for a retraining from the base model. Treat 0 as 1, so that
-    # max_generation = 0 forbids every retraining.
+    # A top-up from the base model has generation 0. Count it as 1, so that max_generation = 0 forbids it too.
     if max(start.generation, 1) > settings.max_generation:
         return (
             f"not retrained {origin}, which would be generation {start.generation}: "

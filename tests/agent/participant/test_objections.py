@@ -75,9 +75,9 @@ def test_renamed_files_are_no_objection(north, trainings, caplog):
     assert EARLIER_UPLOADS not in caplog.text
 
 
-def test_objection_erases_derived_files(north, receiver, trainings):
-    receiver.release()
-    north.run(1)
+def test_objection_erases_derived_files(trainings, members):
+    north, _ = members
+    north.configure(personalised_model=False)
     before = state_files(north)
     derived = {name for name in before if name.startswith(("baselines/", "evaluation."))}
     assert {name.partition("/")[0] for name in derived} >= {"baselines", "evaluation.html"}
@@ -86,7 +86,8 @@ def test_objection_erases_derived_files(north, receiver, trainings):
     after = state_files(north)
     unchanged = {name for name in before if before[name] == after.get(name)}
     assert unchanged.isdisjoint(derived)
-    assert unchanged >= {"vector.safetensors", "ledger.jsonl", "taught.json"}
+    assert unchanged >= {"vector.safetensors", "ledger.jsonl", "taught.json", "training/tuned.safetensors"}
+    assert any(name.startswith("training/own-") for name in unchanged)
 
 
 @pytest.mark.parametrize("trouble", ["no manifest", "no column", "a third objects"])
@@ -108,7 +109,7 @@ def test_agent_that_cannot_tell_sends_and_discards_nothing(north, trouble, caplo
         north.run_once()
     manifest.write_text(intact)
     north.run_once()
-    assert (north.first_vectors, bool(north.status.last_evaluated)) == (1, True)
+    assert (north.first_vectors, len(north.agent.state.ledger.vectors())) == (1, 2)
 
 
 def test_large_loss_is_an_objection_with_allow_fewer_images(north, trainings):
@@ -210,9 +211,9 @@ def test_task_reads_no_objector_who_takes_another_name_meanwhile(north, training
             other.rename(objector)
             north.objectors = {parked.rename(other)}
             north.write_manifest()
-        images, sha256 = train_and_subtract(*arguments, **options)
-        read.update(image.tobytes() for image in images.images.numpy())
-        return images, sha256
+        trained = train_and_subtract(*arguments, **options)
+        read.update(image.tobytes() for image in trained.images.images.numpy())
+        return trained
 
     monkeypatch.setattr(retraining, "train_and_subtract", swap_names_and_train)
     north.run_once()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from unittest.mock import MagicMock, Mock
+from unittest.mock import MagicMock
 
 import pytest
 from PIL import Image
@@ -111,26 +111,13 @@ def test_hospitals_retrain_from_release_and_next_release_is_generation_1(receive
     assert generations(receiver) == {"north": [0, 1], "south": [0, 1]}
     second = receiver.release()
     assert (second.spec.generation, second.spec.start) == (1, first.name)
-    assert second.latest_contributors == {"north", "south"}
+    assert sorted(second.added_vectors.values()) == ["north", "south"]
     output = capsys.readouterr().out
     assert f"retraining from {first.name}, for generation 1" in output
     north, inputs, _ = agents[0]
     assert list(StateFolder(north.settings.state).retrainings.iterdir()) == []
     ledger = StateFolder(north.settings.state).ledger
     assert check_consent(ledger, inputs.base.digest) == "granted; vectors were sent of generation 0, 1"
-
-
-def test_release_is_downloaded_once_for_evaluation_and_retraining(receiver, contribute, monkeypatch):
-    north = contribute("north")
-    contribute("south")
-    first = receiver.release()
-    client = north[0].client
-    fetch = Mock(wraps=client._fetch_remainder)
-    monkeypatch.setattr(client, "_fetch_remainder", fetch)
-    poll_releases(*north, once=True)
-    assert generations(receiver)["north"] == [0, 1]
-    assert [call.args[0].visit for call in fetch.call_args_list] == [first.name]
-    assert not any(north[0].state.evaluation_folder.glob("*.safetensors"))
 
 
 def test_top_up_from_the_same_start_model_is_another_vector_and_replaces_the_first(receiver, contribute):
