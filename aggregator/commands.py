@@ -37,7 +37,7 @@ def status(
     wait: Annotated[
         bool,
         typer.Option(
-            "--wait", help="Wait for the end of an update. Exit with 0 if its last model is served, and else with 1."
+            "--wait", help="Exit with 0 once an update's last model is served, or with 1 if it ends otherwise."
         ),
     ] = False,
     after: Annotated[int, typer.Option(min=0, help="With --wait: ignore the updates up to this number.")] = 0,

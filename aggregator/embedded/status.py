@@ -83,7 +83,7 @@ def print_status(root: Path) -> None:
 
 
 def wait_for_update(root: Path, policy_name: str | None, after: int, on_change: Callable[[str], None]) -> None:
-    """Wait until an update has ended with its last model served. An idle policy's last update counts too.
+    """Wait until an update's last model is served, and is not interim. An idle policy's last update counts too.
 
     Args:
         policy_name: None for the only policy.

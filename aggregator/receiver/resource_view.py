@@ -18,7 +18,7 @@ from aggregator.control.registry import ResourceReader, ResourceT
 from aggregator.resources.common import utc_now
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector
-from aggregator.resources.version import ModelVersion, Phase
+from aggregator.resources.version import ModelVersion, Phase, VersionInput
 from aggregator.store.inbox import VIEW_FILE, Inbox, View, Withdrawal, effective_withdrawals
 from datavector.artifacts.vector import vector_name
 from datavector.errors import UsageError
@@ -153,12 +153,12 @@ class ResourceView(ResourceReader):
 
         That includes whatever has no resource, but is still named by a version or by an earlier withdrawal.
         """
-        withdrawals = {
-            source.digest: _build_withdrawal(hospital, version.spec.base_model_ref, source.digest, now)
-            for version in self._versions
-            for source in version.sources
-            if source.hospital == hospital
-        }
+        withdrawals = {}
+        for version in self._versions:
+            for source in (source for source in version.sources if source.hospital == hospital):
+                withdrawal = _build_withdrawal(hospital, version.spec.base_model_ref, source.digest, now)
+                name = source.data_vector if isinstance(source, VersionInput) else withdrawal.vector
+                withdrawals[source.digest] = withdrawal.model_copy(update={"vector": name})
         for digest, withdrawal in self._inbox.withdrawn().items():
             if withdrawal.hospital == hospital:
                 withdrawals[digest] = withdrawal

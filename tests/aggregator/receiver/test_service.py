@@ -56,7 +56,7 @@ from tests.peers.serving import announce, make_settings, make_store, policy_for_
 
 def version(policy, base, *, phase, name="small-0123456789", ready_at=None):
     digest = f"sha256:{'0' * 64}"
-    north = {"dataVector": "north-1", "hospital": "north", "digest": digest, "sampleCount": 1, "toldCount": 0}
+    north = {"dataVector": "north-1", "hospital": "north", "digest": digest, "sampleCount": 1}
     return ModelVersion.parse(
         {
             "metadata": {"name": name},

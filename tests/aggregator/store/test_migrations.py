@@ -17,6 +17,8 @@ import pytest
 from aggregator.control.reconciler import Reconciler
 from aggregator.embedded.main import open_registry
 from aggregator.receiver.resource_view import ResourceView
+from aggregator.resources.policy import MergePolicy
+from aggregator.resources.stored import decode
 from aggregator.resources.vector import DataVector
 from aggregator.resources.version import Phase
 from aggregator.store.backup import BackupRepository, restore
@@ -25,8 +27,10 @@ from aggregator.store.files import STORE_MARKER, Store
 from aggregator.store.inbox import Inbox, View
 from aggregator.store.marks import read_marks
 from aggregator.store.migrations import migrate
+from aggregator.store.updates import read_agents
 from datavector.errors import UsageError
 from datavector.utils.fs import remove_temporary_files, sha256_file, write_json
+from datavector.wire.causes import Cause
 from datavector.wire.v1.exchange_pb2 import WithdrawRequest
 from tests.aggregator.samples import vector
 from tests.peers.serving import ROOT, InProcessJobRunner
@@ -35,7 +39,7 @@ from tests.released.recording import unpack
 FIRST_RELEASE = "609bb02"
 QUEUED = vector("centre")
 QUEUED_WITHDRAWAL = vector("guest", withdrawn=True)
-KEPT_FOLDERS = ("bases", "blobs", "marks", "released", "releases", "updates", "versions", "withdrawn")
+KEPT_FOLDERS = ("bases", "blobs", "marks", "released", "releases", "versions", "withdrawn")
 
 
 def recorded_store(name: str, folder: Path) -> Path:
@@ -89,6 +93,7 @@ def contents(root: Path) -> dict[str, Any]:
             "inbox": {name: inbox.read(name) for name in inbox.names()},
             "withdrawn": set(inbox.withdrawn()),
             "marks": read_marks(Store(root)),
+            "agents": read_agents(Store(root), "trial"),
         }
 
 
@@ -152,13 +157,22 @@ def test_withdrawal_of_a_former_guest_revokes_the_versions_that_were_fitted_on_i
     assert changed == {(name, Phase.REVOKED) for name in revoked}
 
 
+def test_former_guest_declines_all_work_so_that_no_step_waits_for_it(tmp_path: Path):
+    unpack("7a039ed-erasures", tmp_path)
+    store = Store(tmp_path / "site/store")
+    migrate(store)
+    agents = read_agents(store, "trial")
+    assert {name for name, agent in agents.items() if agent.training_refusal} == {"guest"} != agents.keys()
+    assert agents["guest"].evaluation_decline_cause("any") == Cause.NOT_REJOINED
+
+
 def test_restored_backup_is_not_reconciled_until_it_is_migrated(tmp_path: Path):
     unpack("7a039ed", tmp_path)
     restore(str(tmp_path / "backup"), tmp_path / "restored", at=None, if_empty=False)
     store = Store(tmp_path / "restored")
     view = (store.root / "view.json").read_bytes()
-    with closing(open_registry(store.root)) as registry:
-        registry.set_policies(View.read(store.root).policies)
+    with closing(open_registry(store.root)) as registry:  # empty, as a new cluster's API server is
+        registry.set_policies([decode(MergePolicy, content) for content in json.loads(view)["policies"]])
         reconciler = Reconciler(store, registry, InProcessJobRunner(store.root))
         reconciler.reconcile()
         assert registry.policies()[0].condition("Ready").reason == "NotMigrated"
@@ -166,6 +180,8 @@ def test_restored_backup_is_not_reconciled_until_it_is_migrated(tmp_path: Path):
         migrate(store)
         reconciler.reconcile()
         assert registry.policies()[0].condition("Ready").reason == "Reconciled"
+        names = {content["metadata"]["name"] for content in json.loads(view)["versions"]}
+        assert {version.name for version in registry.versions()} == names
 
 
 def test_damaged_registry_is_recovered_from_the_migrated_view(tmp_path: Path):
