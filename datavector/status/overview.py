@@ -43,7 +43,7 @@ MAX_HEARTBEAT_AGE = timedelta(minutes=20)  # a running aggregator's heartbeat co
 
 @dataclass(frozen=True)
 class Reason:
-    """Why a model has no newer version.
+    """What kind of model a policy serves, as the title, and its status sentence.
 
     Attributes:
         kind: the style of its box: "good", "warn" or "bad".
@@ -95,7 +95,7 @@ class Progress:
         contributions: what each hospital has contributed, as text.
         missing: the hospitals without a contribution, each with the reason; "" if it has sent nothing.
         lists_members: whether the policy lists its expected members.
-        next_steps: sentences on the evaluations and retrainings that are due.
+        next_steps: sentences on the update, the hospitals that it waits for, and any problems.
     """
 
     contributions: Mapping[str, str]
@@ -109,7 +109,7 @@ class Overview:
     """The aggregator's status summary.
 
     Attributes:
-        reasons: why there is no newer version, by model name.
+        reasons: by model name.
         versions: newest first.
         figures: by version, the balanced accuracy at hospitals and the half-width of its 95% confidence interval.
         test_sets: by version, the number of evaluated patients at each hospital.
