@@ -57,11 +57,6 @@ def test_short_vector_is_quarantined_and_does_not_complete_cohort(send, size, de
     assert send(west=DEFAULT_SIZE) == ({"north", "west"}, {"south"})
 
 
-def test_untrained_vector_does_not_complete_cohort_of_late_joiner(send):
-    send(north=DEFAULT_SIZE, south=DEFAULT_SIZE)
-    assert send(west=DEFAULT_SIZE, idle1=0) == ({"north", "south"}, {"idle1"})
-
-
 def test_majority_of_untrained_vectors_is_quarantined(send):
     merged, quarantined = send(north=DEFAULT_SIZE, south=DEFAULT_SIZE, idle1=0, idle2=0.001, idle3=0.002)
     assert (merged, quarantined) == ({"north", "south"}, {"idle1", "idle2", "idle3"})

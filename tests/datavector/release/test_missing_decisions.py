@@ -26,7 +26,9 @@ def test_detector_that_fails_its_test_on_the_base_model_is_announced(tmp_path, m
     register_tiny_dinov2(monkeypatch)
     monkeypatch.setattr("datavector.base_creation.create_and_warm_start.write_graph", write_graph_cached)
     synthesise(tmp_path / "images", hospitals=2, images=20, test_images=5, size=42)
-    base = create_and_warm_start(tmp_path / "base", images=tmp_path / "images", architecture=ARCHITECTURE, size=42)
+    base = create_and_warm_start(
+        tmp_path / "base", images=tmp_path / "images", architecture=ARCHITECTURE, weights="random", size=42
+    )
     monkeypatch.setattr("datavector.release.graph.ood_self_test.MIN_FLAGGED_SHARE", 2)
     assert "probably make no decisions" in forecast_missing_decisions(base, "--images")
     monkeypatch.setattr("datavector.release.graph.ood_self_test.MIN_FLAGGED_SHARE", 0)
