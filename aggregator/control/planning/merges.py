@@ -36,7 +36,7 @@ def first_slots(state: PolicyState) -> Mapping[str, DataVector]:
     If only top-ups have arrived since the newest merge, its own vectors are used again, which needs no cohort.
     """
     merged = _merged_first_vectors(state, state.newest_merge)
-    is_intact = merged.keys() == state.first_vectors.keys() and all(vector.is_usable for vector in merged.values())
+    is_intact = all(vector.is_usable for vector in merged.values())
     return merged if is_intact and not with_new_data(state, state.newest_merge) else state.first_vectors
 
 

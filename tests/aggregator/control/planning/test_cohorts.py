@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from aggregator.control.planning.policy_state import PolicyState
 from aggregator.resources.update import StepName
 from aggregator.resources.version import Phase
 from tests.aggregator.control.states import DAY, Planner, without_file
-from tests.aggregator.samples import policy, vector, version
+from tests.aggregator.samples import BASE, policy, vector, version
 
 
 @pytest.mark.parametrize("together", [2, 3])
@@ -51,6 +52,14 @@ def test_exactly_the_same_vectors_are_merged_again_although_a_top_up_has_arrived
     assert planner.merges[-1] == "a-1 b-1 c-1"
 
 
+def test_vector_whose_file_is_lost_is_not_merged_again():
+    planner = Planner.with_model("ab")
+    planner.top_up("a")
+    planner.change(without_file(planner.vector("a-1")))
+    planner.have_nothing_new("ab")
+    assert planner.candidates == "b"
+
+
 def test_lost_last_model_is_built_again_without_a_training():
     planner = Planner.with_model()
     last = planner.newest
@@ -79,6 +88,12 @@ def test_running_merge_of_another_policy_holds_its_vectors_unless_they_are_the_s
     planner.change(preceding_versions=(version(policy("another"), *map(vector, others)),))
     planner.upload("abc")
     assert planner.merges == merges
+
+
+def test_of_two_running_merges_the_one_whose_policy_sorts_first_is_the_earlier():
+    versions = [version(policy(name), vector("a")) for name in "pq"]
+    states = [PolicyState.from_resources(policy(name), BASE, (), versions) for name in "pq"]
+    assert [state.preceding_versions for state in states] == [(), (versions[0],)]
 
 
 def test_merge_is_discarded_if_another_has_taken_its_vectors_while_its_job_ran():

@@ -40,6 +40,13 @@ def test_new_data_wait_for_the_minimum_interval():
     assert latest(planner) == (2, UpdateReason.NEW_DATA)
 
 
+def test_minimum_interval_that_began_under_a_clock_in_the_future_is_over():
+    planner = paced()
+    planner.seconds = -365 * DAY
+    planner.upload("a")
+    assert latest(planner) == (2, UpdateReason.NEW_DATA)
+
+
 @pytest.mark.parametrize(
     ("event", "reason"),
     [
@@ -50,10 +57,10 @@ def test_new_data_wait_for_the_minimum_interval():
         (lambda planner: planner.change(planner.newest.with_phase(Phase.SUPERSEDED, now=at(60))), "InputLost"),
         (lambda planner: planner.edit(method={"name": "mean"}), UpdateReason.ADMIN_ACTION),
         (lambda planner: planner.edit(generations={"most": 2}), UpdateReason.ADMIN_ACTION),
+        (lambda planner: planner.edit(generations={"minHospitals": 3}), UpdateReason.ADMIN_ACTION),
         (lambda planner: planner.delete(planner.newest.name), UpdateReason.ADMIN_ACTION),
         (lambda planner: (planner.move(), planner.upload("a")), UpdateReason.NEW_BASE_MODEL),
     ],
-    ids=["joiner", "erasure", "withdrawal", "vector", "release", "method", "generations", "deletion", "base model"],
 )
 def test_other_reasons_do_not_wait_for_the_minimum_interval(event, reason):
     planner = paced()
@@ -139,10 +146,24 @@ def test_collecting_adapts_to_an_administrators_action_without_a_restart():
     assert (planner.update.number, planner.newest.spec.method.name) == (2, "mean")
 
 
+def test_merge_that_has_begun_with_former_settings_is_given_up():
+    planner = Planner(expectedMembers=[*"ab"])
+    planner.ends_jobs = False
+    planner.upload("ab")
+    planner.edit(method={"name": "mean"})
+    assert [pending.spec.method.name for pending in planner.state.pending] == ["mean"]
+
+
 def test_served_model_stays_although_its_weights_are_lost():
     planner = Planner.with_model()
     planner.change(without_weights=frozenset({planner.newest.name}))
     assert planner.status.served_version == planner.newest.name
+
+
+def test_last_model_at_the_gate_is_built_again_if_its_weights_are_lost():
+    planner = Planner.with_model(gate={})
+    planner.change(without_weights=frozenset({planner.newest.name}))
+    assert latest(planner) == (2, UpdateReason.INPUT_LOST)
 
 
 def test_reverted_method_serves_the_earlier_model_again_without_a_training():
@@ -202,6 +223,14 @@ def test_failed_merge_is_repeated_only_once_its_version_is_deleted(failed):
     assert (failed.update.number, failed.update.outcome) == (2, Outcome.FAILED)
     failed.delete(failed.update.failed_version)
     assert (latest(failed), failed.update.step) == ((3, UpdateReason.ADMIN_ACTION), StepName.RETRAINING)
+
+
+@pytest.mark.parametrize(
+    "event", [lambda planner: planner.edit(method={"name": "mean"}), lambda planner: planner.withdraw("b")]
+)
+def test_other_method_or_fewer_hospitals_begin_an_update_after_a_failed_merge(failed, event):
+    event(failed)
+    assert failed.update.number == 3
 
 
 def test_corrected_vector_begins_an_update_after_a_failed_merge(failed):

@@ -7,12 +7,13 @@ from dataclasses import replace
 
 import pytest
 
+from aggregator.control.planning.input_status import mark_quarantined
 from aggregator.resources.update import Outcome, StepName
 from aggregator.resources.vector import Training
 from aggregator.resources.version import Phase, versions_to_evaluate
 from datavector.wire.causes import Cause
 from tests.aggregator.control.states import DAY, HOUR, Planner, without_file
-from tests.aggregator.samples import BASE, at, vector
+from tests.aggregator.samples import BASE, at, policy, vector, version
 
 COLLECTING, RETRAINING, EVALUATING, ENDED = StepName
 
@@ -90,6 +91,13 @@ def test_members_are_the_known_hospitals_unless_the_policy_lists_them():
     assert planner.awaited == "d"
 
 
+def test_hospital_is_known_by_its_vector_alone():
+    planner = Planner(gate={})
+    planner.upload("abc")
+    planner.wait(60)
+    assert planner.awaited == "abc"
+
+
 def test_member_with_nothing_new_is_not_awaited():
     planner = collecting()
     planner.report("c", answered=planner.update.number - 1)
@@ -165,6 +173,13 @@ def test_quarantined_retraining_excuses_a_member_only_from_that_update():
     planner.wait(DAY)
     planner.upload("ab")
     assert planner.awaited == "c"
+
+
+def test_quarantine_under_another_policy_excuses_no_member():
+    planner = retraining()
+    foreign = vector("c", 2, start=version(policy("another"), vector("c")))
+    planner.change(mark_quarantined(foreign, "it is outsized", at(0)))
+    assert planner.awaited == "abc"
 
 
 def test_member_that_has_withdrawn_is_not_awaited():
@@ -254,6 +269,12 @@ def test_first_model_without_expected_members_waits_for_the_quiet_period():
     assert (planner.merges, planner.awaited) == ([], "")
     planner.wait(1)
     assert planner.merges == ["a-1 b-1"]
+
+
+def test_upload_from_a_clock_in_the_future_does_not_prolong_the_quiet_period():
+    planner = Planner()
+    planner.change(vector("a"), vector("b", at=365 * DAY))
+    assert planner.update.waits_until == at(60)
 
 
 def test_stream_of_uploads_delays_the_first_model_by_max_wait_seconds():
@@ -359,6 +380,13 @@ def test_merge_that_loses_a_vectors_file_goes_on_without_it():
     assert planner.merges == ["a-1 b-1"]
 
 
+def test_late_retrained_vector_does_not_excuse_its_hospital_from_the_next_retraining():
+    planner = Planner.with_model()
+    planner.retrain("c", planner.state.merges[0])
+    planner.upload("abc")
+    assert planner.asked == "abc"
+
+
 def test_retrained_vector_of_a_hospital_outside_the_merge_is_left_out():
     planner = retraining()
     planner.retrain("abcd")
@@ -419,6 +447,15 @@ def test_suspended_policy_merges_nothing_and_asks_for_no_top_up():
     assert planner.update.step is RETRAINING
 
 
+def test_suspension_does_not_cancel_a_merge_that_is_stuck():
+    planner = Planner(expectedMembers=[*"ab"])
+    planner.ends_jobs = False
+    planner.upload("ab")
+    planner.change(troubles={planner.update.pending_version: ("Unschedulable", "no node takes it")})
+    planner.edit(suspend=True)
+    assert len(planner.state.pending) == 1
+
+
 def test_nothing_is_merged_until_hospitals_could_replay_their_withdrawals():
     planner = Planner(expectedMembers=[*"ab"])
     planner.change(replay_grace_until=at(180))
@@ -439,6 +476,12 @@ def test_each_merge_is_served_as_interim_until_the_first_update_ends():
     assert (planner.state.served.spec.generation, planner.state.served.status.is_interim) == (1, True)
     planner.evaluate("abc")
     assert not any(version.status.is_interim for version in planner.state.versions)
+
+
+def test_interim_model_is_replaced_by_the_next_merge_although_that_is_no_last_model():
+    planner = retraining(generations={"most": 2})
+    planner.retrain("abc")
+    assert (planner.update.step, planner.state.served.spec.generation) == (RETRAINING, 1)
 
 
 def test_gate_forbids_interim_models():
@@ -504,6 +547,12 @@ def test_clients_keep_the_former_base_model_until_each_member_in_it_has_moved():
     planner.wait(DAY)
     assert planner.state.served.hospitals == ("a", "b", "c")
     assert planner.state.by_name[former].status.phase is Phase.SUPERSEDED, "so that clients cannot fall back to it"
+
+
+def test_running_update_ends_when_the_policy_gets_another_base_model():
+    planner = retraining()
+    planner.move()
+    assert (planner.update.outcome, planner.status.training) == (Outcome.ABANDONED, None)
 
 
 def test_move_awaits_the_hospitals_of_the_served_model():

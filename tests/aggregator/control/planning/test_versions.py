@@ -117,6 +117,14 @@ def test_history_limit_keeps_the_model_from_before_a_joiner_and_the_one_at_the_g
     assert [ready.name for ready in planner.state.ready] == [before_joiner, served, at_gate, planner.update.version]
 
 
+def test_history_limit_keeps_a_served_model_that_is_no_last_model():
+    merge_policy = policy(history=1)
+    served = version(merge_policy, NORTH, SOUTH, phase=Phase.READY, is_last=False)
+    held = version(merge_policy, NORTH, EAST, phase=Phase.READY, at=9, is_last=False)
+    held = held.with_gate_decision("it is not the last model of its update", now=at(9))
+    assert plan_versions(state_of(merge_policy, versions=(served, held)), at(10)) == []
+
+
 def test_pending_version_of_deleted_policy_is_superseded():
     pending = version(policy("gone"), NORTH, SOUTH)
     ready = version(policy("gone"), NORTH, EAST, phase=Phase.READY)
