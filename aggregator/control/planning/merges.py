@@ -35,9 +35,12 @@ def first_slots(state: PolicyState) -> Mapping[str, DataVector]:
 
     If only top-ups have arrived since the newest merge, its own vectors are used again, which needs no cohort.
     """
-    merged = _merged_first_vectors(state, state.newest_merge)
-    is_intact = all(vector.is_usable for vector in merged.values())
-    return merged if is_intact and not with_new_data(state, state.newest_merge) else state.first_vectors
+    newest = state.newest_merge
+    if newest is None or with_new_data(state, newest):
+        return state.first_vectors
+    usable = {name: vector for name, vector in _merged_first_vectors(state, newest).items() if vector.is_usable}
+    is_intact = usable.keys() == {entry.hospital for entry in newest.summed_inputs}
+    return usable if is_intact else state.first_vectors
 
 
 def retrained_slots(state: PolicyState, parent: ModelVersion) -> Mapping[str, DataVector]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from aggregator.control.planning.policy_state import PolicyState
+from aggregator.control.planning.vector_index import VectorIndex
 from aggregator.resources.update import StepName
 from aggregator.resources.version import Phase
 from tests.aggregator.control.states import DAY, Planner, without_file
@@ -58,6 +59,15 @@ def test_vector_whose_file_is_lost_is_not_merged_again():
     planner.change(without_file(planner.vector("a-1")))
     planner.have_nothing_new("ab")
     assert planner.candidates == "b"
+
+
+def test_top_ups_complete_the_cohort_after_a_vectors_resource_was_deleted():
+    planner = Planner.with_model()
+    planner.change(vectors=VectorIndex(kept for kept in planner.state.vectors if kept.name != "c-1"))
+    planner.top_up("a")
+    planner.top_up("b")
+    planner.wait(DAY)
+    assert planner.merges[-1] == "a-3 b-3"
 
 
 def test_lost_last_model_is_built_again_without_a_training():
