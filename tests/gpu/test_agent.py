@@ -31,6 +31,7 @@ from tests.conftest import build_once
 from tests.datavector.training.dinov2 import small_base
 from tests.files.graph_cache import write_graph_cached
 from tests.integration.conftest import CLASSES, draw_images
+from tests.peers.serving import policy_for_base
 
 FOREVER = 10**6
 FAILURES_PER_INFERENCE = 7  # with batches of 64, 32, ... 1 images
@@ -55,8 +56,8 @@ class Hospital:
         Loop(participant, once=True).run()
         self.vector = participant.phase.vector
 
-    def poll(self, *, trains: bool = True) -> None:
-        poll_releases(self.agent, self.inputs, self.vector, once=True, trains=trains)
+    def poll(self) -> None:
+        poll_releases(self.agent, self.inputs, self.vector, once=True)
 
     def sent(self, kind: EntryKind) -> list:
         return [entry for entry in self.agent.state.ledger.entries() if entry.what == kind and entry.state == "sending"]
@@ -72,8 +73,12 @@ def base(tmp_path_factory):
 
 
 @pytest.fixture
-def receiver(start_receiver, base):
-    return start_receiver(base, poll_seconds=60)
+def receiver(request, start_receiver, base):
+    """Hospitals retrain once, unless the test passes another number."""
+    serving = start_receiver(base, poll_seconds=60)
+    serving.registry.set_policies([policy_for_base(base, generations={"most": getattr(request, "param", 1)})])
+    serving.reconcile()
+    return serving
 
 
 @pytest.fixture
@@ -174,19 +179,20 @@ def test_retraining_keeps_checkpoint_until_gpu_is_free(gpu, north, monkeypatch, 
     assert len(north.sent(EntryKind.VECTOR)) == 2
 
 
+@pytest.mark.parametrize("receiver", [0], indirect=True)
 def test_federated_evaluation_waits_for_gpu_and_runs_in_float32(gpu, north, monkeypatch, caplog):
     downloads = []
     fetch = north.agent.client.fetch
     monkeypatch.setattr(north.agent.client, "fetch", lambda *args, **kwargs: downloads.append(fetch(*args, **kwargs)))
     gpu.failures = FOREVER
     with pytest.raises(GpuBusy):
-        north.poll(trains=False)
+        north.poll()
     assert "could not be evaluated: the GPU is out of memory" in gpu_warnings(caplog)[-1]
     assert not north.sent(EntryKind.EVALUATION)
 
     gpu.failures = FAILURES_PER_INFERENCE
     gpu.dtypes.clear()
-    north.poll(trains=False)
+    north.poll()
     (report,) = north.sent(EntryKind.EVALUATION)
     assert "validation" in report.payload
     assert gpu.dtypes.keys() == {torch.float32}
