@@ -168,7 +168,7 @@ def test_uploads_are_replaced_first_and_withdrawn_once_nobody_needs_them(members
         for hospital in members:
             hospital.run(1)
             receiver.reconcile()
-            assert served(receiver).status.head.kind == "hospitals"
+            assert not served(receiver).status.is_interim
             assert all(member.agent.state.serves_personalised_model for member in members)
             (record,) = answer(north, patient).erasures
             assert not record.is_complete or stored_digests(receiver).isdisjoint(listed_digests(request))
