@@ -33,7 +33,6 @@ from agent.identity import read_vector_secret
 from agent.runtime import Agent
 from agent.state_folder import OWN_MODEL_FILE, StateFolder, announced_counts
 from agent.training.time_window import StopOrWindowEnd
-from agent.transport.disclosure_ledger import EntryKind
 from agent.transport.erasure_request import erasure_mark, is_listed
 from agent.transport.upload import Delivery, upload
 from datavector.artifacts.base_model import BaseModelFolder
@@ -297,7 +296,10 @@ def deliver(agent: Agent, info: VectorInfo, path: Path) -> Delivery | None:
     uploads = agent.metrics.uploads
     ledger = agent.state.ledger
     info = copy(info)  # vector.json must not get the next two fields, since it outlasts their reasons
-    info.sent_before = any((entry.what, entry.sha256) == (EntryKind.VECTOR, info.sha256) for entry in ledger.entries())
+    # A restored aggregator repeats its requests, which a GPU answers with a nearly equal vector with another digest.
+    for earlier in ledger.announcements(info.base_digest):
+        is_same_request = (earlier.get("start", ""), int(earlier.get("sequence", 0))) == (info.start, info.sequence)
+        info.sent_before |= is_same_request or earlier["sha256"] == info.sha256
     # To erase a patient, the hospital must withdraw its vectors up to the sequence number `mark`. A later vector that
     # was trained from the base model (generation 0) replaces them, so its `erases_through` asks for a model without
     # them.

@@ -109,6 +109,7 @@ def _build_and_send(
         generation=start.generation,
         top_up_of=0 if start.version else announced.sequence,
         training=trained.training,
+        sent_before=_is_repeat(agent, start),
     )
     deliver(agent, info, files.vector)
 

@@ -6,7 +6,7 @@ from agent.data.splits import split_for_training
 from agent.data.training_history import EMPTY, TrainingHistory
 from agent.settings import Data
 from agent.state_folder import StateFolder
-from datavector.artifacts.training_recipe import CNN_RECIPE
+from datavector.artifacts.training_recipe import Recipe
 from datavector.data import ImageDataset, ImageId, ImageRecord
 from datavector.labels import Classes
 
@@ -55,7 +55,7 @@ def split_patients(folder, images_by_patient, marked=None):
         for image in images
     ]
     listed = ImageDataset(records, Classes("ab"))
-    images = split_for_training(listed, Data(path=folder), 0, CNN_RECIPE, StateFolder(folder))
+    images = split_for_training(listed, Data(path=folder), 0, Recipe(trains_on_validation=False), StateFolder(folder))
     assert {(record.path, record.group) for record in images} <= {(record.path, record.group) for record in records}
     return images
 

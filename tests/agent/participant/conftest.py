@@ -13,13 +13,16 @@ from agent.metrics import Metrics
 from agent.offline_relay import relay_bundles
 from agent.participant import Loop, Participant
 from agent.runtime import Agent
-from agent.settings import AgentSettings
+from agent.settings import AgentSettings, Data
 from agent.state_folder import StateFolder
 from aggregator.store.updates import read_agents
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.backbones.factory import build_model
+from datavector.data import ImageDataset
 from datavector.errors import Interrupted
+from datavector.head.shared import fit_shared_head
 from datavector.labels import multilabel_classes
+from datavector.training.inference import run_inference
 from tests.conftest import build_once
 from tests.datavector.training.dinov2 import register_tiny_dinov2, small_base
 from tests.files.graph_cache import write_graph_cached
@@ -36,7 +39,16 @@ def task():
 @pytest.fixture
 def receiver(start_receiver, tmp_path_factory, monkeypatch, task):
     def make(folder):
-        model = small_base(folder, multilabel_classes(CLASSES) if task == "multilabel" else CLASSES)
+        """The head is fitted, since a few steps against a random one may give a model that is worse than chance."""
+        scratch = tmp_path_factory.mktemp("head")
+        classes = multilabel_classes(CLASSES) if task == "multilabel" else CLASSES
+        model = small_base(scratch / "base", classes, measured_noise=0)
+        draw_images(scratch / "images", seed=0, images=16)
+        data = Data(path=scratch / "images", assessed_findings=CLASSES if task == "multilabel" else ())
+        images = ImageDataset.read(data.path, data.manifest_options(model.classes)).decode(model.input)
+        features = run_inference(build_model(model), model, images.images).features.numpy()
+        head = fit_shared_head(model.classes, features, images.labels.numpy(), (), 0)
+        model = model.with_weights(folder, head.tensors(model))
         write_graph_cached(model, build_model(model))
 
     register_tiny_dinov2(monkeypatch)

@@ -8,6 +8,7 @@ from unittest.mock import MagicMock
 import pytest
 from PIL import Image
 
+from agent.consent.guard import ConsentGuard
 from agent.data.training_history import TrainingHistory
 from agent.metrics import Metrics
 from agent.runtime import Agent
@@ -28,6 +29,7 @@ from tests.conftest import build_once
 from tests.datavector.training.dinov2 import register_tiny_dinov2, small_base
 from tests.datavector.training.samples import CLASSES, COLOURS
 from tests.files.graph_cache import write_graph_cached
+from tests.peers.serving import policy_for_base
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -120,17 +122,15 @@ def test_hospitals_retrain_from_release_and_next_release_is_generation_1(receive
     assert check_consent(ledger, inputs.base.digest) == "granted; vectors were sent of generation 0, 1"
 
 
-def test_top_up_from_the_same_start_model_is_another_vector_and_replaces_the_first(receiver, contribute):
-    north, south, west = (contribute(name) for name in ("north", "south", "west"))
-    first = receiver.release()
-    for pair in ((north, south), (west, north)):
-        for agent in pair:
-            poll_releases(*agent, once=True)
-        newest = receiver.release()
-    assert generations(receiver) == {"north": [0, 1, 1], "south": [0, 1], "west": [0, 1]}
-    assert {vector.spec.start for vector in receiver.records.vectors()} == {None, first.name}
-    assert sorted(newest.added_vectors.values()) == ["north", "south", "west"]
-    assert len(receiver.store.blobs()) == 6
+def test_vector_for_a_repeated_request_is_marked_as_sent_before(receiver, contribute):
+    north, inputs, first = contribute("north")
+    guard = ConsentGuard(north.settings, inputs.base, north.stop)
+    for last_sequence in (1, 2, 2):
+        retrain(north, inputs, RetrainingRequest.from_message(Network(last_sequence=last_sequence)), first, guard)
+    entries = [
+        entry.payload for entry in north.state.ledger.entries() if entry.what == "announcement" and entry.payload
+    ]
+    assert [entry.get("sentBefore", False) for entry in entries] == [False, False, False, True]
 
 
 def test_hospitals_retrain_from_base_model_after_all_versions_are_revoked(receiver, contribute, capsys):
@@ -178,11 +178,12 @@ def test_training_settings_can_disable_or_defer_retraining(
 def test_outage_of_the_image_share_only_delays_the_agent(receiver, contribute, monkeypatch, tmp_path, capsys, work):
     north = contribute("north")
     contribute("south")
+    if work == "evaluation":
+        receiver.registry.set_policies([policy_for_base(north[1].base, generations={"most": 0})])
+    west = contribute("west") if work == "top-up" else None
     receiver.release()
-    if work != "evaluation":
-        poll_releases(*north, once=True, trains=False)
-    if work == "top-up":
-        contribute("west")
+    if west:
+        west[0].client.withdraw()
         receiver.reconcile()
     unmounted = (tmp_path / "north").rename(tmp_path / "unmounted")
 
@@ -195,7 +196,8 @@ def test_outage_of_the_image_share_only_delays_the_agent(receiver, contribute, m
     with pytest.raises(Interrupted):
         poll_releases(*north, once=False)
     assert "waiting for the images" in capsys.readouterr().out
-    assert generations(receiver)["north"] == [0, 0 if work == "top-up" else 1]
+    assert generations(receiver)["north"] == {"evaluation": [0], "retraining": [0, 1], "top-up": [0, 0]}[work]
+    assert any(entry.what == "visit" for entry in north[0].state.ledger.entries()) == (work == "evaluation")
 
 
 def test_withdrawal_aborts_retraining_without_upload(receiver, contribute, monkeypatch):
