@@ -225,7 +225,3 @@ def default_recipe(
     if has_batchnorm and not has_attention:
         recipe = replace(recipe, learning_rate=CNN_LEARNING_RATE, max_learning_rate=MAX_LEARNING_RATE)
     return recipe
-
-
-# TEMPORARY, until nothing imports them.
-CNN_RECIPE = Recipe(method="scaled-sum", head_rate_factor=1.0)
