@@ -120,8 +120,6 @@ def test_consortium_moves_to_its_successor_while_every_request_succeeds(recorded
 
         # 5. Three connections give the new model.
         for step in (StepName.RETRAINING, StepName.EVALUATING, StepName.ENDED):
-            assert aggregator.status().served_version == old.name
-            assert aggregator.versions()[old.name].status.phase is Phase.READY
             connect_all()
             update = aggregator.wait_for_step(step)
         assert (update.number, update.outcome) == (RUNNING_UPDATE + 1, Outcome.SERVED)

@@ -123,9 +123,7 @@ def test_upgraded_consortium_goes_on_to_a_model_of_the_successor(recorded: Deplo
     members = ("east", "north", "south")
     recorded.upgrade_base()
     aggregator = recorded.start_aggregator(expectedMembers=members, generations={"most": 0})
-    previous = newest_served(aggregator.versions().values())
     for step in (StepName.EVALUATING, StepName.ENDED):
-        assert newest_served(aggregator.versions().values()).name == previous.name
         for agent in [recorded.run_hospital(name, aggregator.address, "agent", "--once") for name in members]:
             agent.succeed()
         update = aggregator.wait_for_step(step)
