@@ -12,9 +12,9 @@ import torch
 
 import datavector
 from aggregator.embedded.policy_file import load_policies
-from tests.aggregator.control.consortium import Consortium
 from tests.datavector.training.dinov2 import ARCHITECTURE, register_tiny_dinov2
 from tests.files.graph_cache import write_graph_cached
+from tests.histories.consortium import MINUTE, open_consortium
 from tests.integration.conftest import draw_images
 from tests.integration.processes import ROOT
 
@@ -72,8 +72,8 @@ def test_policy_lets_each_hospital_train_twice():
     (policy,) = load_policies(EXAMPLES / "policy.yaml")
     spec = policy.dump()["spec"]
     minutes = dict(zip(spec["expectedMembers"], (10, 60, 600, 6000), strict=True))
-    consortium = Consortium(minutes, expectedMembers=spec["expectedMembers"], generations=spec["generations"])
-    for hospital in minutes:
-        consortium.send_new_data(hospital)
-    consortium.run()
-    assert len(consortium.data) == 2 * len(minutes)
+    with open_consortium(expectedMembers=spec["expectedMembers"], generations=spec["generations"]) as consortium:
+        for hospital, duration in minutes.items():
+            consortium.start(hospital, trains=duration * MINUTE)
+        consortium.finish_updates()
+        assert consortium.trainings == dict.fromkeys(minutes, 2)

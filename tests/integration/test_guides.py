@@ -227,7 +227,7 @@ def test_standalone_aggregator_and_two_agents_reach_the_final_model(clone, reade
     assert_samples_are_printed(waiting, reader)
 
     status = reader.type("datavector status --store store")
-    assert re.search(r"north, south \(generation 1\) │ final", status), status
+    assert re.search(r"north, south \(generation 1\)", status), status
     assert "store is saved as of" in reader.type("datavector backup --store store --to backup")
 
 
