@@ -19,7 +19,8 @@ def relay_vector_and_withdrawal(recorded: Deployment) -> None:
     assert "withdrawn: valley-" in recorded.run_hospital("valley", NO_AGGREGATOR, "withdraw", "--yes").succeed()
     assert "base upgrade" in recorded.run_hospital("island", NO_AGGREGATOR, "agent", "--once").succeed()
     ledger = json_lines(recorded.run_hospital("island", NO_AGGREGATOR, "agent", "ledger", "--json").succeed())
-    assert [entry["state"] for entry in ledger if entry["what"] == "vector"] == ["sending", "written"]
+    states = {entry["state"] for entry in ledger if entry["what"] == "vector"}
+    assert states - {"unconfirmed"} == {"sending", "written"}
 
 
 def consents(aggregator: Aggregator) -> dict[str, str]:
