@@ -73,6 +73,6 @@ def _upgrade_first_status(stored: Json) -> Json:
         message = "started by an older DataVector"
         stuck = {"type": "Ready", "status": "False", "reason": "OlderVersion", "message": message}
         return {"message": message, "conditions": [{**stuck, "lastTransitionTime": UNIX_EPOCH}]}
-    status = {key: stored[key] for key in ("message", "weightsSha256", "readyAt") if key in stored}
+    status: Json = {key: stored[key] for key in ("message", "weightsSha256", "readyAt") if key in stored}
     conditions = [condition for condition in stored.get("conditions", ()) if condition["type"] in ("Ready", "Revoked")]
     return {**status, "phase": phase, "conditions": conditions}

@@ -159,6 +159,7 @@ _IMMUTABLE_VECTOR_FIELDS = [
     "classCounts",
     "generation",
     "start",
+    "training",
 ]
 _NEW_VECTOR_REMEDY = "a hospital that has something new sends a new vector"
 

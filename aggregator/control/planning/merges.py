@@ -104,7 +104,7 @@ def new_version(
         start=start_name,
         inputs=tuple(inputs),
         replaced=replaced,
-        backbone_id=inputs_hash,
+        body=inputs_hash,
         inputs_hash=inputs_hash,
     )
     return ModelVersion(metadata=Metadata(name=f"{policy.name}-{inputs_hash[:10]}"), spec=spec)

@@ -17,10 +17,11 @@ from aggregator.resources.base_model import BaseModelResource, BaseModelSpec
 from aggregator.resources.common import Condition as StatusCondition
 from aggregator.resources.common import FrozenModel, Metadata, Resource
 from aggregator.resources.policy import PolicySpec, PolicyStatus
+from aggregator.resources.stored import decode
 from aggregator.resources.vector import DataVector
-from aggregator.resources.version import Phase
-from aggregator.store.migrations import decode
+from aggregator.resources.version import ModelVersion, Phase
 from devcluster.client import Cluster, KubectlFailed
+from tests.aggregator.control.states import Planner
 from tests.aggregator.samples import (
     BASE,
     START,
@@ -375,6 +376,22 @@ def test_released_of_a_stored_vector_is_kept_and_cannot_be_set_anew(empty_space:
     assert withdrawn["spec"]["released"]
 
 
+def test_stored_version_keeps_its_guests_and_the_kind_of_its_head(empty_space: CrdNamespace):
+    guests = [{"hospital": "far", "digest": "sha256:" + "f" * 64}]
+    empty_space.create(changed(VERSION.dump(), "spec.guests", guests))
+    status = {"status": {"head": {"kind": "hospitals"}}}
+    stored = decode(ModelVersion, empty_space.patch(f"modelversions/{VERSION.name}", status, part="status"))
+    assert (stored.status.is_last, stored.sources[-1].hospital) == (True, "far")
+
+
+def test_record_of_a_running_update_round_trips_through_api_server(empty_space: CrdNamespace):
+    planner = Planner(expectedMembers=[*"abc"])
+    planner.report("c", retraining_refusal="training.retrain")
+    planner.upload("abc")
+    observed = planner.state.policy.with_status(observed_generation=1)
+    assert parse(empty_space.add(observed)).status == observed.status
+
+
 @pytest.mark.parametrize("part", ["method", "trigger", "job"])
 def test_empty_policy_section_gets_defaults(empty_space: CrdNamespace, part: str):
     document = changed(POLICY.dump(), f"spec.{part}", {})
@@ -425,7 +442,7 @@ def test_status_is_dropped_on_create(empty_space: CrdNamespace):
 def test_kubectl_explain_shows_field_descriptions(cluster: Cluster, crds: tuple[str, ...]):
     text = " ".join(cluster.kubectl("explain", "mergepolicy.spec.trigger").split())
     assert "When uploads are merged into a new version." in text
-    assert "A version is built once no upload has arrived for this long." in text
+    assert "the first merge begins once no upload has arrived for this long." in text
 
 
 def test_kubectl_get_shows_printer_columns(populated_space: CrdNamespace):
@@ -449,7 +466,7 @@ def test_kubectl_get_wide_shows_extra_columns(populated_space: CrdNamespace):
     assert "SUSPENDED" in populated_space.kubectl("get", "mergepolicies", "--output=wide")
     versions = populated_space.kubectl("get", "modelversions", "--output=wide")
     assert "it contains west-1, which was withdrawn" in versions
-    assert versions.splitlines()[1].split()[4:7] == ["0", "site", "0.85"]
+    assert versions.splitlines()[1].split()[4:7] == ["0", "false", "0.85"]
     assert BASE.digest in populated_space.kubectl("get", "basemodels", "--output=wide")
 
 

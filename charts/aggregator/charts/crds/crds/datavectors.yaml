@@ -183,6 +183,9 @@ spec:
                     description: Noise, as a share of each base matrix's root mean square.
                     type: number
                     minimum: 0
+                x-kubernetes-validations:
+                - rule: self == oldSelf
+                  message: training cannot change; a hospital that has something new sends a new vector
               accepted:
                 description: Set to true after a manual review to merge the vector although it is quarantined.
                 type: boolean
