@@ -67,7 +67,9 @@ class Consortium:
 
     @property
     def status(self):
-        return self.receiver.registry.policies()[0].status.waiting_for
+        """The messages of the conditions of the policy and of the version."""
+        resources = (*self.receiver.registry.policies(), *self.receiver.registry.versions())
+        return " ".join(condition.message for resource in resources for condition in resource.status.conditions)
 
 
 @pytest.fixture
@@ -95,7 +97,7 @@ def test_swapped_results_move_no_threshold_and_are_replaced_after_a_correction(c
     assert consortium.thresholds == before
     assert all(points for points, _ in before)
     assert (caplog.text.count("evaluation results are left out"), left_out(west, "results")) == (1, 1)
-    assert "warning: the results of west" in consortium.status
+    assert "the results of west" in consortium.status
     release = consortium.receiver.store.release(consortium.name)
     assert "At west, the model does clearly worse than chance" in (release / "report.html").read_text()
     evaluate(release, west.agent.settings, by=(), use_all=True, page=tmp_path / "page.html", ca=None)
@@ -104,7 +106,7 @@ def test_swapped_results_move_no_threshold_and_are_replaced_after_a_correction(c
     consortium.swap_labels()
     consortium.connect(west, west)
     assert consortium.thresholds != before
-    assert (left_out(west, "results"), "warning" in consortium.status) == (0, False)
+    assert (left_out(west, "results"), "the results of" in consortium.status) == (0, False)
     assert [entry.state for entry in west.agent.state.ledger.entries()] == 2 * ["sending", "sent"]
 
 

@@ -183,7 +183,7 @@ def test_revocation_arrives_although_the_store_is_damaged(hospital, release, rec
     north = hospital("north")
     north.run(1)
     revoke = release(north)
-    record = receiver.store.root / "updates" / "small.json"
+    record = receiver.store.root / "agents" / "small.json"
     record.unlink()
     record.mkdir()
     revoke()
