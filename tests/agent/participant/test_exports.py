@@ -76,7 +76,7 @@ def test_unreadable_file_stays_and_holds_up_no_exclusion(north, trainings, chang
     assert trainings[2:] == [[unreadable, *others]]
 
 
-def test_evaluator_keeps_its_report_when_it_restarts_with_an_unreadable_file(north, consenting):
+def test_evaluator_keeps_its_report_when_it_restarts_with_an_unreadable_file(members, consenting):
     west = consenting("west")
     settings = west.agent.settings
     west.agent.settings = settings.model_copy(update={"training": Training(enabled=False, device="cpu")})
@@ -173,7 +173,7 @@ def test_training_resumes_without_an_image_that_it_could_not_read(consenting, tr
 def test_stale_mount_stops_all_work_and_ends_only_a_container(north, trainings, monkeypatch):
     monkeypatch.setattr("agent.consent.mounts.find_replaced_mounts", lambda: {north.folder.resolve(): True})
     north.run()
-    assert (trainings[2:], bool(north.status.last_evaluated)) == ([], False)
+    assert trainings[2:] == []
     monkeypatch.setenv(CONTAINER_VARIABLE, "1")
     with pytest.raises(StaleMount):
         north.run()

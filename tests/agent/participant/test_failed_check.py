@@ -17,6 +17,7 @@ from datavector.errors import DataError
 from datavector.release import DESCRIPTION_FILE
 from datavector.utils.fs import claim_folder, write_json
 from datavector.wire.causes import Cause
+from tests.agent.participant.conftest import skip_retraining
 from tests.agent.participant.test_erasure import erase, exclude, stored_digests
 from tests.agent.participant.test_erasure import pass_days as pass_days
 
@@ -77,6 +78,7 @@ def test_upgrade_leaves_out_leaks_and_masks_and_says_why(hospital, monkeypatch, 
 
 
 def test_agent_that_only_evaluates_is_stopped_too(hospital, receiver):
+    skip_retraining(receiver)
     for name in ("south", "west"):
         hospital(name).run(1)
     receiver.release()
