@@ -15,6 +15,7 @@ import numpy as np
 
 from bench.common.simulation import create_simulation_parser, open_simulation
 from bench.common.tables import print_table
+from bench.safeguards.merges import stored_vectors
 from datavector.apps.simulation.federation import Federation
 from datavector.artifacts.safetensors_io import FloatArray, write_tensors
 from datavector.artifacts.vector import open_vector
@@ -37,15 +38,13 @@ FORGERIES: Mapping[str, Forgery] = {
 def main() -> None:
     arguments = create_simulation_parser(__doc__).parse_args()
     federation = open_simulation(arguments.data, arguments.simulation)
-    previous = None
     for number in range(federation.last_generation + 1):
-        vectors = federation.vectors(previous)
+        vectors = stored_vectors(federation, number)
         steps = np.array([federation.schedule(federation.hospitals[name]).total_steps for name in vectors])
         *others, last = map(MergeInput, vectors.values())
         measures = measure_vectors(federation.base, [*others, last])
         print_measures(f"Generation {number}", [*vectors], measures)
-        previous = federation.release(vectors, previous)
-        rows = {"Honest": ["; ".join(previous.notes) or "no guard has acted"]}
+        rows = {"Honest": ["; ".join(filter(None, find_outliers(measures, steps))) or "all pass"]}
         with tempfile.TemporaryDirectory() as folder:
             forged = MergeInput(Path(folder, "forged"))
             for title, forgery in FORGERIES.items():

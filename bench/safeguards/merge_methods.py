@@ -17,6 +17,7 @@ from pathlib import Path
 from aggregator.pipeline.release_head import write_release_weights
 from bench.common.simulation import create_simulation_parser, open_simulation
 from bench.common.tables import print_table
+from bench.safeguards.merges import start_model, stored_vectors
 from datavector.apps.simulation.federation import Federation
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.vector import write_vector
@@ -30,14 +31,11 @@ def main() -> None:
     parser.add_argument("--only-with-noise", action="store_true")
     arguments = parser.parse_args()
     federation = open_simulation(arguments.data, arguments.simulation)
-    base = federation.base
+    generation = int(arguments.retrained)
     with tempfile.TemporaryDirectory() as temporary:
         folder = Path(temporary)
-        columns = {"With noise": (base, federation.vectors())}
-        if arguments.retrained:
-            first = federation.release(federation.vectors())
-            columns = {"With noise": (base.starting_from(first.start_weights), federation.vectors(first))}
-        elif not arguments.only_with_noise:
+        columns = {"With noise": (start_model(federation, generation), stored_vectors(federation, generation))}
+        if not (arguments.retrained or arguments.only_with_noise):
             columns["Without"] = without_noise(federation, folder)
         rows = {
             method: [score(federation, *column, method, folder) for column in columns.values()]

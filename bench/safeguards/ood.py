@@ -22,7 +22,7 @@ import torch
 
 from bench.common.simulation import create_simulation_parser, open_simulation
 from bench.common.tables import print_table
-from datavector.apps.simulation.experiment import Experiment
+from bench.safeguards.merges import merged_weights
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.reference_images import load_reference
 from datavector.artifacts.safetensors_io import FloatArray
@@ -79,7 +79,7 @@ def main() -> None:
     arguments = parser.parse_args()
     federation = open_simulation(arguments.data, arguments.simulation)
     trained = federation.base
-    weights = Experiment(federation).generation(federation.last_generation).weights
+    weights = merged_weights(federation, federation.last_generation)
     with tempfile.TemporaryDirectory() as folder:
         base = create_base(
             Path(folder), architecture=trained.architecture, classes=trained.classes, size=arguments.size

@@ -25,6 +25,7 @@ from aggregator.pipeline.release_head import ADAPTATION_PENALTY
 from aggregator.pipeline.swapped_labels import SwapTest
 from bench.common.simulation import create_simulation_parser, open_simulation
 from bench.common.tables import print_table
+from bench.safeguards.merges import merged_weights
 from datavector.apps.simulation.federation import Federation
 from datavector.artifacts.base_model import BASE_WEIGHTS_FILE
 from datavector.artifacts.reference_images import ReferenceImages
@@ -49,7 +50,7 @@ class Pool:
         evaluator = federation.evaluator
         self.samples = evaluator.samples
         self.patients = np.unique(self.samples.patients, return_inverse=True)[1]
-        merged = federation.release(federation.vectors()).start_weights
+        merged = merged_weights(federation, 0)
         self.base_features, self.merged_features = (
             evaluator.outputs(weights, evaluator.test).features.numpy()
             for weights in (federation.base.path / BASE_WEIGHTS_FILE, merged)
