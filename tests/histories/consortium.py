@@ -47,7 +47,16 @@ from datavector.wire.poll_reply import version_of
 from datavector.wire.v1.exchange_pb2 import FetchRequest
 from tests.aggregator.registries.backends import Backend, SqliteBackend
 from tests.aggregator.store.scripted_aggregator import skip_slow_parts
-from tests.histories.hospital import MIN_CLASS_SIZE, Hospital, Images, Killed, Training, coefficients, skip_networks
+from tests.histories.hospital import (
+    MIN_CLASS_SIZE,
+    Hospital,
+    Images,
+    Killed,
+    Training,
+    coefficients,
+    skip_networks,
+    skip_repeated_reading,
+)
 from tests.histories.jobs import TimedJobs
 from tests.peers.serving import make_base
 
@@ -300,6 +309,7 @@ def open_consortium(backend: Backend | None = None, **spec: object) -> Iterator[
         monkeypatch = stack.enter_context(pytest.MonkeyPatch.context())
         skip_slow_parts(monkeypatch)
         skip_networks(monkeypatch)
+        skip_repeated_reading(monkeypatch)
         memory = SHARED_MEMORY_DIR if SHARED_MEMORY_DIR.is_dir() else None
         folder = Path(stack.enter_context(TemporaryDirectory(dir=memory)))
         backend = backend or stack.enter_context(closing(SqliteBackend(folder / "resources")))

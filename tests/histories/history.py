@@ -6,6 +6,7 @@ import random
 from datetime import timedelta
 
 from agent.transport.erasure_request import unconfirmed_erasures
+from aggregator.resources.version import Phase
 from datavector.errors import AlreadyWithdrawn
 from tests.histories.consortium import DAY, HOUR, MINUTE, WEEK, Consortium, open_consortium
 from tests.histories.hospital import Training
@@ -53,8 +54,7 @@ class History:
         self._departed: set[str] = set()
         self._stopped: set[str] = set()
         self._erased: list[tuple[str, str]] = []
-        self._outliers: set[str] = set()
-        self._has_backup = self._has_lost_work = False
+        self._has_backup = self._is_restored = self._has_lost_work = False
         consortium.jobs.duration = rng.choice((timedelta(), 15 * MINUTE))
         consortium.aggregator.after_round.append(self._check_served)
         consortium.aggregator.after_download.append(self._check_version)
@@ -113,6 +113,7 @@ class History:
 
     def back_up_or_restore(self, _hospital: str) -> None:
         if self._has_backup and self.random.random() < 0.8:
+            self._is_restored = True
             self.consortium.restore(loses_resources=self.random.random() < 0.5)
         else:
             self.consortium.back_up()
@@ -164,8 +165,12 @@ class History:
                 self.withdrawn |= {sent for sent in self.consortium.sent[hospital] if patient in sent.patients}
 
     def _check_served(self) -> None:
-        if self.consortium.served:
-            self._check_version(self.consortium.served.name)
+        consortium = self.consortium
+        if consortium.served:
+            self._check_version(consortium.served.name)
+        elif consortium.timeline and not self._is_restored:
+            _, lost = consortium.timeline[-2]
+            assert consortium.versions[lost.name].status.phase is Phase.REVOKED, "clients lose a model without need"
 
     def _check_version(self, name: str) -> None:
         trainings = self.consortium.trainings_in(self.consortium.versions[name])

@@ -7,6 +7,8 @@ reads from a file's bytes what is in it, without asking the code under test.
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from functools import cache
+from importlib import metadata
 from pathlib import Path
 from types import SimpleNamespace
 from typing import NamedTuple
@@ -16,6 +18,7 @@ import pytest
 import torch
 from PIL import Image
 
+from agent.consent.review import read_index
 from agent.erasures import expect_next_run
 from agent.evaluation.evaluator import ReleaseEvaluator
 from agent.state_folder import StateFolder
@@ -100,6 +103,14 @@ class Hospital(VirtualAgent):
         super().__post_init__()
         self.state = StateFolder(self.settings.state)
         self._idle_run_at = None
+        self._deadlines = []
+
+    @property
+    def due_at(self):
+        """With an open erasure, an idle agent also polls daily, and at the deadline."""
+        if not (self._idle_since and self._deadlines):
+            return super().due_at
+        return min(super().due_at, max(self.wake_at, min(self._idle_since + DAY, *self._deadlines)))
 
     def notice_change(self) -> None:
         """Poll and run again as usual, since something has changed at the hospital."""
@@ -116,15 +127,15 @@ class Hospital(VirtualAgent):
         except Killed:
             self.wake_at = utc_now()
             return
-        if unconfirmed_erasures(self.state.ledger):  # its deadline may come at any time
-            self.notice_change()
+        self._deadlines = [request.deadline for request in unconfirmed_erasures(self.state.ledger)]
         if is_start and self._run is None:
             self._idle_run_at = utc_now()
 
     def _is_run_needless(self) -> bool:
-        """Whether a run with --once has found nothing to do, a day after the last change. This only saves time."""
+        """Whether a run with --once has found nothing to do, long after the last change. This only saves time."""
         changed_at = max(self.aggregator.changed_at, self._worked_at)
-        return bool(self.period and self._idle_run_at and self._idle_run_at > changed_at + DAY / 2)
+        was_idle = self._idle_run_at and self._idle_run_at > changed_at + DAY / 2
+        return bool(self.period and was_idle and not self._deadlines)
 
     def call(self, method, requests):
         if method == "Upload":
@@ -180,3 +191,18 @@ def skip_networks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("agent.participant.tasks.judge_served_release", lambda *_: None)
     monkeypatch.setattr("datavector.training.head_init.fit_own_head", lambda *_, **__: {})
     monkeypatch.setattr("datavector.training.device.release_gpu_memory", lambda: None)
+
+
+def skip_repeated_reading(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Parse an unchanged manifest only once, and do not compare pixels. Those would take a third of the time."""
+    indexes = {}
+
+    def read_cached_index(state, data, classes, **options):
+        key = (data.path, data.path.read_bytes())
+        if key not in indexes:
+            indexes[key] = read_index(state, data, classes, **options)
+        return indexes[key]
+
+    monkeypatch.setattr("agent.consent.review.read_index", read_cached_index)
+    monkeypatch.setattr("agent.training.finetune.check_decoded_images", lambda *_, **__: [])
+    monkeypatch.setattr("importlib.metadata.version", cache(metadata.version))

@@ -7,6 +7,7 @@ connections.
 
 from __future__ import annotations
 
+import io
 import sys
 from contextlib import redirect_stdout
 from datetime import timedelta
@@ -76,7 +77,7 @@ def _finish(consortium: Consortium, hospitals: list[str], at_least: timedelta) -
 if __name__ == "__main__":
     runs = (("expected", "joiner"), ("defaults",), ("absent",), ("withdrawal",))
     for *setting, cases in product(map(int, sys.argv[1:]), STARTS, SCHEDULES, runs):
-        with redirect_stdout(None):
+        with redirect_stdout(io.StringIO()):
             costs = measure(*setting, *cases)
         for case, cost in zip(cases, costs, strict=True):
             print("", *setting, case, *cost, "", sep=" | ", flush=True)

@@ -8,7 +8,8 @@ import pytest
 from rich.console import Console
 
 from aggregator.control.status.class_table import class_tables
-from aggregator.embedded.main import open_registry, print_status
+from aggregator.embedded.main import open_registry
+from aggregator.embedded.status import print_status
 from aggregator.store.files import RESTORED_MARKER, Store
 from aggregator.store.inbox import VIEW_FILE, View
 from datavector.errors import UsageError
@@ -65,13 +66,6 @@ def test_many_hospitals_are_spread_over_several_tables():
     names = [f"site-{number:02}" for number in range(20)]
     headers = [row[1:] for row in rows_for(*map(vector, names)) if row[0] == "class"]
     assert [name for header in headers for name in header] == names
-
-
-def test_status_of_a_cluster_without_vectors_says_so(tmp_path, capsys):
-    root = Store(tmp_path / "store").root
-    View().write(root)
-    print_status(root)
-    assert "no vector with consent has class counts yet" in capsys.readouterr().out
 
 
 def test_status_refuses_a_damaged_or_just_restored_view(tmp_path):

@@ -7,12 +7,12 @@ from aggregator.resources.vector import Consent
 from aggregator.resources.version import Phase
 from datavector.errors import ApiConflict, ApiRejected
 from tests.aggregator.registries.backends import KUBERNETES
-from tests.aggregator.samples import PROVISIONAL_HEAD, at, evaluation, policy, vector, version
+from tests.aggregator.samples import at, evaluation, policy, vector, version
 
 pytestmark = pytest.mark.parametrize("backend", ["memory", "sqlite", KUBERNETES], indirect=True)
 
 NORTH = vector("north", at=0.25)
-READY = version(policy(), NORTH, vector("south"), phase=Phase.READY, head=PROVISIONAL_HEAD)
+READY = version(policy(), NORTH, vector("south"), phase=Phase.READY)
 RESOURCES = (NORTH, READY, policy().with_status(waiting_for="hospitals"))
 
 

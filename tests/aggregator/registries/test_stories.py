@@ -1,4 +1,4 @@
-"""Founding, restore, withdrawal, erasure, approval and retry end alike in SQLite and in Kubernetes."""
+"""Founding, restore, withdrawal, approval and retry end alike in SQLite and in Kubernetes."""
 
 import shutil
 from datetime import timedelta
@@ -44,6 +44,7 @@ def restore(aggregator, lost="volume"):
 def test_restore_brings_back_replaced_vectors_and_their_model(aggregator, lost, updates, caplog):
     caplog.set_level("INFO", logger="aggregator")
     backed_up = aggregator.served
+    built_at = aggregator.store.weights(backed_up.name).stat().st_mtime_ns
     blobs = aggregator.store.blobs()
     for _ in range(updates):
         send(aggregator, *HOSPITALS)
@@ -51,7 +52,8 @@ def test_restore_brings_back_replaced_vectors_and_their_model(aggregator, lost, 
     assert f"{backed_up.name}: its weights and release are erased (Superseded" in caplog.text
 
     restore(aggregator, lost)
-    assert aggregator.served.status.ready_at == backed_up.status.ready_at, "it is restored, not rebuilt"
+    assert aggregator.served.name == backed_up.name
+    assert aggregator.store.weights(backed_up.name).stat().st_mtime_ns == built_at, "it is restored, not rebuilt"
     assert aggregator.store.blobs() == blobs
     send(aggregator, "central", "east")
     assert aggregator.served.hospitals == ("central", "east", *HOSPITALS)
@@ -103,41 +105,6 @@ def test_withdrawal_outlasts_a_restore(aggregator, withdraw, updates):
     assert aggregator.served.hospitals == ("south", "west")
 
 
-def test_withdrawal_also_removes_the_hospital_that_came_last(backend, start_aggregator):
-    aggregator = start_aggregator(backend, "west", "south", "north", "east", **SPEC)
-    aggregator.settle()
-    aggregator.withdraw("north")
-    aggregator.check_settled()
-    assert aggregator.served.hospitals == ("south", "west")
-
-
-@pytest.mark.parametrize("lost", ["volume", "cluster"])
-def test_erasure_keeps_a_model_through_a_crash_a_restore_and_a_second_request(backend, start_aggregator, lost):
-    trigger = {"quietPeriodSeconds": 0, "minIntervalSeconds": 86400}
-    aggregator = start_aggregator(backend, *HOSPITALS, generations={"most": 0}, trigger=trigger)
-    aggregator.settle()
-    for _ in range(2):
-        before = aggregator.served
-        aggregator.evaluate("north")
-        aggregator.request_erasure("north")
-        aggregator.crash(after_actions=1)
-        aggregator.back_up()
-        aggregator.lose_and_restore(Loss(lost, backups_ago=0))
-        aggregator.settle()
-        aggregator.contact("north")
-        aggregator.settle()
-        assert aggregator.served.name == before.name
-        assert "the erasure of north waits for south, west" in aggregator.registry.policies()[0].status.waiting_for
-
-        send(aggregator, "south")
-        replacement = aggregator.served
-        aggregator.contact("north")
-        aggregator.settle()
-        assert aggregator.registry.by_name(type(before))[before.name].status.phase is Phase.REVOKED
-        assert (aggregator.served.name, aggregator.served.hospitals) == (replacement.name, HOSPITALS)
-    aggregator.check_settled()
-
-
 def test_version_is_served_after_its_approval(backend, start_aggregator):
     aggregator = start_aggregator(backend, *HOSPITALS, **SPEC, gate={})
     aggregator.settle()
@@ -170,10 +137,11 @@ def test_wait_for_founders_outlasts_a_restart_and_ends_with_their_uploads(backen
     aggregator.settle()
     (policy,) = aggregator.registry.policies()
     update = policy.status.update
-    assert aggregator.served.hospitals == ("north", "south")
+    assert aggregator.served is None
     assert (update.awaited_hospitals, update.waits_until) == (("east", "west"), deadline)
-    assert update.started_at < deadline - timedelta(days=10) <= aggregator.served.status.ready_at
+    assert deadline == update.enough_at + timedelta(days=10)
 
     send(aggregator, "east", "west")
     (policy,) = aggregator.registry.policies()
-    assert "asked to retrain for generation 1: east, north, south, west" in policy.status.waiting_for
+    assert aggregator.served.hospitals == ("east", *HOSPITALS)
+    assert policy.status.training.hospitals.keys() == {"east", *HOSPITALS}

@@ -1,4 +1,7 @@
-"""An aggregator whose reconciler, store and backups are real, and which a test takes through one event at a time."""
+"""An aggregator whose reconciler, store and backups are real, and which a test takes through one event at a time.
+
+It has no agents, and serves to interleave the writes of jobs and backups. `tests.histories` has the real agents.
+"""
 
 from __future__ import annotations
 
@@ -93,6 +96,7 @@ class Aggregator:
         self.store = Store(self.root, read_only=True)
         trigger = {"quietPeriodSeconds": 0, "together": 1}
         spec = {"historyLimit": 2, "trigger": trigger, "about": {"purpose": "Tests."}, **spec}
+        spec["generations"] = {"waitSeconds": 0, **spec.get("generations", {})}  # no agent answers here
         self.policy = policy_for_base(base, **spec)
         self.registry.add(self.policy)
         self.expected = Expected()
@@ -125,7 +129,7 @@ class Aggregator:
         start = self._offered_version(view) if retrained else None
         sequence = len(self.expected.tags) + 1
         tag = f"<{hospital}-{sequence}>".encode()
-        inherited = tags_in(self.store.weights(start.name)) if start else set()
+        inherited = tags_in(self.store.start_weights(start.name)) if start else set()
         content = join_tags({tag, *inherited}).ljust(self.base.vector_layout.size)
         sha256 = hashlib.sha256(content).hexdigest()
         generation = start.spec.generation + 1 if start else 0

@@ -1,4 +1,4 @@
-"""Random histories of uploads, evaluations, merges, withdrawals, erasures, backups, crashes and restores.
+"""Random histories of uploads, evaluations, merges, withdrawals, backups, crashes and restores.
 
 The reconciler, the store and the backup code are real; only the merge job's arithmetic is left out. For a longer run:
 `HISTORIES=1000 pytest tests/aggregator/store/test_histories.py`.
@@ -55,7 +55,7 @@ class Histories(RuleBasedStateMachine):
         self._initial_states = initial_states
         self._has_started = False
 
-    @initialize(initial_state=st.integers(0, 3), steps=st.integers(0, 5), overlap=overlaps, ending=losses | st.none())
+    @initialize(initial_state=st.integers(0, 2), steps=st.integers(0, 5), overlap=overlaps, ending=losses | st.none())
     def begin(self, initial_state: int, steps: int, overlap: Overlap, ending: Loss | None) -> None:
         shutil.rmtree(self._folder, ignore_errors=True)
         self.aggregator = self._initial_states[initial_state].copy(self._folder)
@@ -92,16 +92,6 @@ class Histories(RuleBasedStateMachine):
         else:
             self.aggregator.withdraw(hospital)
 
-    @rule(hospital=hospitals, builds=st.booleans())
-    def request_erasure(self, hospital: str, builds: bool) -> None:
-        self.aggregator.request_erasure(hospital)
-        if builds:
-            self.aggregator.settle()
-
-    @rule(hospital=hospitals, is_overdue=st.booleans())
-    def contact(self, hospital: str, is_overdue: bool) -> None:
-        self.aggregator.contact(hospital, is_overdue=is_overdue)
-
     @rule(after_actions=st.integers(1, 6))
     def crash(self, after_actions: int) -> None:
         self.aggregator.crash(after_actions)
@@ -125,7 +115,7 @@ class Histories(RuleBasedStateMachine):
 
 @pytest.fixture
 def initial_states(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[Aggregator]:
-    """Aggregators with a running job: for the first model, retrained vectors, a new head, and an erasure."""
+    """Aggregators with a running job: for the first model, retrained vectors, and a second update."""
     skip_slow_parts(monkeypatch)
     base = make_base(tmp_path / "base", trained=("head", "mix"))
     aggregator = Aggregator(tmp_path / "first", base, MemoryBackend())
@@ -135,23 +125,15 @@ def initial_states(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[Aggr
     aggregator.reconcile()
     aggregator.back_up()
     states = [aggregator]
-    for stage in ("retrained", "visited"):
+    for stage in ("retrained", "new data"):
         aggregator = aggregator.copy(tmp_path / stage)
         aggregator.finish_merge()
+        aggregator.evaluate("north")
         for hospital in HOSPITALS[:2]:
-            if stage == "retrained":
-                aggregator.upload(hospital, retrained=True)
-            else:
-                aggregator.evaluate(hospital)
+            aggregator.upload(hospital, retrained=stage == "retrained")
         aggregator.reconcile()
         aggregator.back_up()
         states.append(aggregator)
-    aggregator = aggregator.copy(tmp_path / "erasing")
-    aggregator.finish_merge()
-    aggregator.request_erasure("north")
-    aggregator.reconcile()
-    aggregator.back_up()
-    states.append(aggregator)
     assert all(state.jobs.running() for state in states)
     return states
 
