@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import shutil
 from pathlib import Path
 
 import pytest
@@ -91,6 +92,14 @@ def test_corrupt_cached_base_model_is_fetched_again(receiver, connect, small_bas
         for damage in damages(file):
             assert "fetched again, as " in preflight.check_base_model(settings, client, policy)[1], damage
     assert preflight.check_base_model(settings, client, policy)[1].endswith(", cached; vectors get 0% noise")
+
+    shutil.rmtree(base.path)  # a power cut in the middle of a download
+    for info in policy.base_files:
+        partial = base.path.with_suffix(".partial") / f".{info.name}.{info.sha256[:16]}.part"
+        partial.parent.mkdir(exist_ok=True)
+        partial.write_bytes(bytes(99))
+    assert preflight.check_base_model(settings, client, policy)[0].digest == small_base.digest
+    assert "partial download of base.json is damaged" in capsys.readouterr().out
 
 
 def test_enospc_in_state_folder_raises_disk_full_with_exit_code_1(tmp_path, monkeypatch):
