@@ -18,7 +18,6 @@ import pytest
 import starlette.requests
 from PIL import Image
 
-from aggregator.control.planning.policy_state import PolicyState
 from aggregator.control.status.overview import build_overview
 from aggregator.resources.version import Phase
 from aggregator.store.inbox import View
@@ -560,11 +559,11 @@ def test_api_answers_with_json_although_a_client_accepts_html(web_server: Server
 def test_page_says_after_a_withdrawal_that_nothing_is_served_why_and_who_must_act(chromium: Browser, tmp_path: Path):
     ready = version(policy(), NORTH, SOUTH, phase=Phase.READY, evaluation=evaluation(north=False))
     (withdrawn,), (revoked,) = withdraw([NORTH], [ready], "north", at(9))
-    vectors = withdrawn, SOUTH
-    state = PolicyState(policy(), BASE, vectors, (revoked,), released={ready.name: ready.added_vectors})
-    view = View(policies=(state.policy,), vectors=vectors, versions=(revoked,))
+    sentence = "Collecting: waiting for south"
+    waiting = policy().with_status(waiting_for=sentence)
+    view = View(policies=(waiting,), vectors=(withdrawn, SOUTH), versions=(revoked,))
     (tmp_path / "releases").mkdir()
-    build_overview(view, {state.policy.name: state}, at(10)).write(tmp_path)
+    build_overview(view, {BASE.digest: BASE}).write(tmp_path)
     with serving(tmp_path, "--web") as server:
         chromium.open(server.url, width=1280)
         first_box = chromium.evaluate("document.querySelector('h2 + .box.bad').innerText")
@@ -572,5 +571,5 @@ def test_page_says_after_a_withdrawal_that_nothing_is_served_why_and_who_must_ac
         chromium.open(f"{server.url}/releases/{revoked.name}/report.html", width=1280)
         assert f"{revoked.name} is Revoked, so it has no report." in chromium.evaluate("document.body.innerText")
     assert first_box.startswith("No model is served")
-    assert f"{revoked.name} was revoked, because north withdrew from it." in first_box
-    assert "a new hospital must join, or one that has withdrawn must rejoin, and south must train again" in first_box
+    assert f"{revoked.name} was revoked: north-1 was withdrawn." in first_box
+    assert sentence in first_box
