@@ -6,7 +6,7 @@ from aggregator.receiver.service import Receiver
 from aggregator.resources.vector import last_sequence
 from aggregator.resources.version import ModelVersion
 from datavector.artifacts.safetensors_io import write_tensors
-from datavector.wire.names import EvaluationReceipt, EvaluationReport
+from datavector.wire.names import EvaluationReceipt
 from datavector.wire.poll_reply import version_of
 from datavector.wire.v1.exchange_pb2 import NextUpdate
 
@@ -52,10 +52,12 @@ class ScriptedReceiver(Receiver):
         reply.policies[0].next_update.CopyFrom(self.update)
         return reply
 
-    async def _offer_work(self, reply, call, request, **_):
+    async def _offer_work(self, reply, call, _request):
         reply.next_update.CopyFrom(self.update)
         if self.to_evaluate:
-            await self._offer_weights(reply, self._versions[self.to_evaluate])
+            reply.version = self.to_evaluate
+            reply.base_digest = self.base.digest
+            reply.weights.CopyFrom(await self._describe_file(self.to_evaluate, self.store.weights))
         sequence = last_sequence(self.resources.vectors(), call.hospital, self.base.digest)
         if self.to_train_from is None or not sequence:
             return
@@ -64,7 +66,10 @@ class ScriptedReceiver(Receiver):
         if self.to_train_from:
             training.version = self.to_train_from
             training.generation = 1
-            training.weights.CopyFrom(await self._describe_weights(self._versions[self.to_train_from]))
+            training.weights.CopyFrom(await self._describe_file(self.to_train_from, self.store.start_weights))
+
+    async def _describe_file(self, name, path_of):
+        return await self._describe_weights(self._versions[name], path_of(name))
 
     async def _upload(self, request, call):
         reply = await super()._upload(request, call)
@@ -73,8 +78,7 @@ class ScriptedReceiver(Receiver):
             self.to_train_from = None
         return reply
 
-    async def _submit_evaluation(self, content, _call):
-        report = EvaluationReport.FromString(content)
+    async def _submit_evaluation(self, report, _call):
         self.reports.append(report)
         if report.version == self.to_evaluate:
             self.to_evaluate = None

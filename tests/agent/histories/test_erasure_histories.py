@@ -49,9 +49,9 @@ class ErasingReceiver(ScriptedReceiver):
         keys = (vector.blob_key for vector in self.resources.vectors() if self.needs_vectors)
         return Needed(vectors=[SentVector(base_digest=self.base.digest, sha256=sha256) for _, sha256 in keys])
 
-    async def _submit_evaluation(self, content, call):
-        receipt = await super()._submit_evaluation(content, call)
-        if (report := self.reports[-1]).HasField("validation"):
+    async def _submit_evaluation(self, report, call):
+        receipt = await super()._submit_evaluation(report, call)
+        if report.HasField("validation"):
             path = self.store.version(report.version) / "evaluations/north.json"
             path.parent.mkdir(exist_ok=True)
             path.write_text(sha256_of(report))
