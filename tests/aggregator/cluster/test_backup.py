@@ -30,6 +30,7 @@ from tests.cluster.aggregation import CLAIM, Namespace, RunningOperator, in_phas
 from tests.integration.processes import Process, serving
 from tests.peers.serving import announce, policy_for_base, write_random_vector
 from tests.released.recording import unpack
+from tests.released.test_stored_data import pruned_by_crd
 
 
 @pytest.fixture
@@ -194,8 +195,9 @@ def test_receiver_migrates_an_older_store_and_the_operator_takes_over_its_object
         for content in view[key]:
             name = content["metadata"]["name"]
             content["spec"] |= {"released": True} if kind == "DataVector" else {}
-            space.create({**content, "kind": kind, "metadata": {"name": name}})
-            space.patch(f"{kind}/{name}", {"status": content["status"]}, part="status")
+            stored = pruned_by_crd({**content, "kind": kind, "metadata": {"name": name}})
+            space.create(stored)
+            space.patch(f"{kind}/{name}", {"status": stored["status"]}, part="status")
     write_json(store.root / "view.json", view)
     link = store.root / "releases/trial"
     served = link.readlink()
