@@ -26,11 +26,14 @@ from datavector.apps.simulation.virtual_agent import VirtualAgent
 from datavector.apps.simulation.virtual_aggregator import InProcessJobRunner, VirtualAggregator
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.data import DecodedImages
+from datavector.errors import DataVectorError
 from datavector.training.settings import TrainSettings
 from datavector.training.train import TrainResult, train
 from datavector.utils.clock import utc_now
 from datavector.utils.console import print_line
 from datavector.utils.fs import link_or_copy
+
+MAX_FAILURES = 3  # of one task, which a real agent would repeat for ever
 
 
 class ScheduledRun:
@@ -70,7 +73,9 @@ class ScheduledRun:
         # The manifest has the standard columns and the classes' names, and only the images with consent.
         kept = federation.settings.require_data().model_dump(include={"validation", "test", "max_corrupt"})
         data = Data(path=federation.folder / "hospitals" / f"{name}.csv", **kept)
-        changes = {"data": data, "policy": None, "base": None, "offline_dir": None, "personalised_model": False}
+        training = federation.settings.training.model_copy(update={"hours": ""})
+        unused = {"policy": None, "base": None, "offline_dir": None, "datasheet": None, "personalised_model": False}
+        changes = {"data": data, "training": training, **unused}
         settings = consortium.enrol(name, federation.settings.model_copy(update=changes))
         check_state(settings)
         Identity().write(StateFolder(settings.state), vector_secret=federation.secret(name).decode())
@@ -103,6 +108,14 @@ class ScheduledRun:
 @dataclass
 class _ScheduledAgent(VirtualAgent):
     federation: Federation
+
+    def step(self) -> None:
+        super().step()
+        if self.failures >= MAX_FAILURES:
+            raise DataVectorError(
+                f"in the schedule, the agent of {self.settings.hospital} fails again and again",
+                remedy="its warnings above say why",
+            )
 
     def train(
         self,

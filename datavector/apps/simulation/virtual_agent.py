@@ -110,6 +110,11 @@ class VirtualAgent(ABC):
         polls = (changed_at + delay for delay in IDLE_POLLS)
         return max(self.wake_at, next((poll for poll in polls if poll > self._idle_since), NEVER))
 
+    @property
+    def failures(self) -> int:
+        """How often in a row a task of the running agent has failed."""
+        return max((retry.failures for retry in self._loop._retries.values()), default=0)
+
     def step(self) -> None:
         """Start or resume the agent, and return once it sleeps or exits."""
         if self._run is None:
@@ -181,6 +186,7 @@ class VirtualAgent(ABC):
         if self._stop.is_set():
             return
         self.wake_at = utc_now() + timedelta(seconds=seconds)
+        # A retry counts the seconds that the loop has slept, so no poll is skipped while one is pending.
         is_idle = seconds == self._loop._poll_seconds and not self._loop._retries
         self._idle_since = utc_now() if is_idle else None
         self._paused.release()
