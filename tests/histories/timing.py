@@ -2,12 +2,13 @@
 
 Trainings take 30, 60, 90 or 120 minutes, and merges no time. Agents start at even intervals. But for the case
 "defaults", the policy lists the hospitals in `expectedMembers`, and `waitSeconds` is a day above the time between two
-connections.
+connections. "absent" lists one more, which never comes. "joiner" and "withdrawal" happen to a finished model.
 """
 
 from __future__ import annotations
 
 import io
+import logging
 import sys
 from contextlib import redirect_stdout
 from datetime import timedelta
@@ -20,7 +21,6 @@ from tests.histories.consortium import DAY, HOUR, MINUTE, WEEK, Consortium, open
 
 STARTS = {"together": 2 * HOUR, "over a week": WEEK}
 SCHEDULES = {"always on": None, "nightly": DAY, "weekly": WEEK}
-CASES = ("expected", "defaults", "absent", "joiner", "withdrawal")
 
 
 class Cost(NamedTuple):
@@ -75,6 +75,7 @@ def _finish(consortium: Consortium, hospitals: list[str], at_least: timedelta) -
 
 
 if __name__ == "__main__":
+    logging.disable(logging.ERROR)  # an agent that has withdrawn says so at every run
     runs = (("expected", "joiner"), ("defaults",), ("absent",), ("withdrawal",))
     for *setting, cases in product(map(int, sys.argv[1:]), STARTS, SCHEDULES, runs):
         with redirect_stdout(io.StringIO()):
