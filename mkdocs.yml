@@ -53,7 +53,6 @@ nav:
       - erasure.md
       - erasure-details.md
       - withdrawal.md
-      - guests.md
       - agent-without-kubernetes.md
       - air-gapped-agent.md
   - Aggregator teams:
