@@ -128,7 +128,7 @@ def method(
         exposure: For a privacy warning: how the result exposes individual vectors, worded to complete the sentence
             "each version ...". Only `NO_EXPOSURE` claims that cohorts protect hospitals. A method that omits this
             argument claims no protection: cohorts are turned off, with a warning.
-        tolerates_noise: False if the result has more noise than a single vector, or loses the signal in it.
+        tolerates_noise: False if the result has more noise than a single vector, which agents do not allow for.
     """
 
     def register(function: FunctionT) -> FunctionT:

@@ -51,7 +51,7 @@ def test_head_is_the_plain_mean_or_stays_fixed_whatever_the_method(noisy_base, t
     np.testing.assert_allclose(change, share * np.mean([delta["head.bias"] for delta in deltas], axis=0), atol=1e-7)
 
 
-def test_methods_that_the_noise_ruins_are_refused_only_with_noise(noisy_base, tmp_path):
+def test_methods_that_amplify_the_noise_are_refused_only_with_noise(noisy_base, tmp_path):
     assert {name for name in method_names() if noise_refusal(name, 0.08)} == {"dare", "iso-c", "sum", "ties"}
     assert not any(noise_refusal(name, 0) for name in method_names())
     vector = noisy_input(tmp_path / "vector", noisy_base, honest_deltas(0))
