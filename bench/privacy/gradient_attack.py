@@ -97,7 +97,7 @@ class GradientAttack:
             gradients = {name: (outputs.mT @ inputs).flatten(1) for name, (inputs, outputs) in matrices.items()}
             gradients[Part.UNNOISED] = torch.cat([*unnoised.values()], dim=1)
             for layer, gradient in gradients.items():
-                products[layer].append((gradient @ directions[layer].T).float())
+                products[layer].append((gradient @ directions[layer].T).double())
 
         labels = candidates.labels.numpy()
         scores: list[Scores] = [defaultdict(lambda: np.zeros(len(labels))) for _ in changes]

@@ -31,7 +31,15 @@ def data(tmp_path, monkeypatch):
 
 
 def simulate_tiny(data, output, **options):
-    return simulate(data / "manifest.csv", output=output, architecture=ARCHITECTURE, size=42, min_steps=10, **options)
+    return simulate(
+        data / "manifest.csv",
+        output=output,
+        architecture=ARCHITECTURE,
+        weights="random",
+        size=42,
+        min_steps=10,
+        **options,
+    )
 
 
 def test_table_of_results_has_the_simulations_gains(data, tmp_path, monkeypatch):

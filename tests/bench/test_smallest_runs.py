@@ -2,6 +2,7 @@
 
 import csv
 import sys
+from functools import partial
 from importlib import import_module
 from pathlib import Path
 
@@ -11,19 +12,25 @@ import bench
 from bench.recorded import RESULTS
 from datavector import simulate
 from datavector.backbones.dinov2 import DINOV2_CONFIGS
+from datavector.base_creation.create_and_warm_start import create_and_warm_start
 from datavector.base_creation.pretrained import DEFAULT_REPOSITORIES
 from tests.datavector.training.dinov2 import TINY_SHAPE
 from tests.files.graph_cache import write_graph_cached
 from tests.files.lesions import synthesise
 
 SIMULATED = "{data}/referenced {data}/referenced/out"
-RECORDED = "{data}/recorded/skin-sites --recipe 126px-12-epochs-200-steps"
+RECORDED = "{data}/recorded/skin-sites --recipe 126px-12-epochs-200-steps-0.22.0"
+RANDOM_BASE = partial(create_and_warm_start, weights="random")
 TINY = {"architecture": "dinov2_small", "size": 42}
 # By benchmark: its arguments, the constants to reduce, and parts of its tables.
 SMALLEST = {
     "accuracy": (RECORDED, {}, "minus each row"),
     "speed.archive": ("--images 40 --tasks evaluate", {}, "Peak anonymous memory"),
-    "privacy.averaging": ("{data}/knee --updates 1", {"EPOCHS": 1}, "Best combination"),
+    "privacy.averaging": (
+        "{data}/knee --updates 1",
+        {"EPOCHS": 1, "create_and_warm_start": RANDOM_BASE},
+        "Best combination",
+    ),
     "models.case_training": ("cost 2", {}, "MiB"),
     "chart": ("{data}/recorded {data}/chart.svg", {}, "Merging: "),
     "speed.consent": ("--images 40", {}, "One objection"),
@@ -115,7 +122,14 @@ def test_benchmark_prints_its_table(name, data, tiny_release, monkeypatch, capsy
     monkeypatch.setattr("datavector.base_creation.create_and_warm_start.write_graph", write_graph_cached)
     monkeypatch.delitem(DEFAULT_REPOSITORIES, "dinov2_small")
     if SIMULATED.split()[1] in arguments:  # later calls only resume it
-        simulate(data / "referenced/manifest.csv", output=data / "referenced/out", rows="merged", size=42, epochs=1)
+        simulate(
+            data / "referenced/manifest.csv",
+            output=data / "referenced/out",
+            rows="merged",
+            weights="random",
+            size=42,
+            epochs=1,
+        )
     arguments = arguments.format(data=data, release=tiny_release, image=min(data.rglob("*.jpg")))
     monkeypatch.setattr(sys, "argv", [name, *arguments.split()])
     module.main()
