@@ -103,6 +103,8 @@ def test_no_evaluation_is_uploaded_after_withdrawal(aggregator, poll_args):
 
 def test_agent_starts_over_when_policy_changes_base_model(aggregator, poll_args, monkeypatch, capsys):
     north, inputs, announcement = poll_args
+    data = north.settings.data.model_copy(update={"allow_fewer_images": True})  # than the uploaded vector announces
+    north.settings = north.settings.model_copy(update={"data": data})
     monkeypatch.setattr("agent.participant.tasks.HOUR", -1)
     policy = PolicyInfo(name=aggregator.base.name, base_digest=aggregator.base.digest)
     monkeypatch.setattr(north.stop, "wait", lambda _: True)

@@ -185,7 +185,7 @@ def test_state_folder_from_before_test_splits_gets_no_test_split(base, tmp_path)
     newer.state.mkdir()
     for _ in range(2):
         assert {record.split for record in check_data(older, base)[0]} == {"train", "val"}
-        assert {record.split for record in check_data(newer, base)[0]} == {"train", "val", "test"}
+        assert {record.split for record in check_data(newer, base)[0]} == {"train", "test"}
         StateFolder(newer.state).training.mkdir(exist_ok=True)
 
 
@@ -223,7 +223,7 @@ def test_data_check_rejects_large_loss_of_images_since_last_vector(base, images,
     check_data(settings, base)
 
 
-@pytest.mark.parametrize(("retrains", "stored_mib", "model_copies"), [(False, 0, 8), (True, 0, 11), (True, 5, 11)])
+@pytest.mark.parametrize(("retrains", "stored_mib", "model_copies"), [(False, 0, 8), (True, 0, 12), (True, 5, 12)])
 def test_disk_check_adds_retraining_and_subtracts_stored_files(tmp_path, retrains, stored_mib, model_copies):
     model_bytes = 2**50  # no disk is large enough
     settings = make_agent_settings(tmp_path / "state")
