@@ -167,7 +167,7 @@ def require_noise_tolerance(name: str, noise: float) -> None:
     """Raise ConfigError if a merge method is refused for a base model whose recipe has this `noise`."""
     if noise and not get_method(name).tolerates_noise:
         raise ConfigError(
-            f"the vectors' noise ruins the merge method {name}",
+            f"the merge method {name} amplifies the vectors' noise",
             remedy="use rescaled-mean, or a base model with --noise 0",
         )
 

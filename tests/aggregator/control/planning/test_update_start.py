@@ -198,12 +198,12 @@ def test_policy_that_has_lost_its_status_finishes_its_model():
     assert planner.merges == ["a-1 b-1 c-1", "a-2 b-2 c-2"]
 
 
-def test_method_that_the_noise_ruins_is_refused():
+def test_method_that_amplifies_noise_is_refused():
     planner = Planner(expectedMembers=[*"ab"], method={"name": "sum"})
     planner.change(base=replace(BASE, recipe=replace(BASE.recipe, noise=0.08)))
     planner.upload("ab")
     assert planner.status.update is None
-    assert "noise ruins the merge method sum" in planner.state.policy.condition("Stalled").message
+    assert "merge method sum amplifies" in planner.state.policy.condition("Stalled").message
 
 
 # --- Failed merges
