@@ -15,7 +15,7 @@ TESTS   = pytest --numprocesses=$(shell expr $(CORES) + 1) --maxprocesses=$(MAX_
 QUICK  := -m "not slow and not kubernetes"
 CORE   := tests/agent/training/test_finetune.py tests/datavector/training/test_full_fine_tuning.py \
           tests/agent/transport/test_upload.py tests/aggregator/receiver/test_uploads.py tests/aggregator/test_job.py \
-          tests/aggregator/embedded/test_reconciler.py tests/aggregator/control/planning/test_anonymity_cohorts.py \
+          tests/aggregator/embedded/test_reconciler.py tests/histories \
           tests/agent/participant tests/agent/histories tests/agent/training/test_retraining.py \
           tests/datavector/apps/pacs/test_one_score.py
 
@@ -53,7 +53,7 @@ test: $(READY)          ## what everybody can run, in minutes: real TLS, real pr
 	@rm -rf .tests-$@
 	@echo "Left to make test-all: many examples of each property, kills, outages, every page. Left to make e2e: Kubernetes."
 
-test-core: $(READY)     ## the slow tests of training, consent, recovery, upload, merge job, reconciler and cohorts
+test-core: $(READY)     ## the slow tests of training, consent, recovery, upload, merge job, reconciler and histories
 	$(BIN)/$(TESTS) -m "slow and not kubernetes" $(CORE)
 	@rm -rf .tests-$@
 
