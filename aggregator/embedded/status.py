@@ -23,7 +23,7 @@ from aggregator.resources.common import utc_now
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.update import Outcome
 from aggregator.resources.version import Evaluation, ModelVersion, served_by_policy
-from aggregator.store.files import RESTORED_MARKER, Store
+from aggregator.store.files import RESTORED_MARKER, Store, find_bases
 from aggregator.store.inbox import VIEW_FILE, Inbox, View
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.errors import DataVectorError, UsageError
@@ -102,14 +102,20 @@ def wait_for_update(root: Path, policy_name: str | None, after: int, on_change: 
         if policy.status.waiting_for != sentence:
             sentence = policy.status.waiting_for
             on_change(_sentence(policy))
+        _require_runnable(policy, Store(root, read_only=True))
         update = policy.status.update
         if update and update.is_running and update.number > after:
             started_at = started_at or update.started_at
         finished = _finished_model(policy, view)
         if started_at and finished and finished.status.ready_at and finished.status.ready_at > started_at:
             return
-        if not has_uploads and _has_ended_well(policy, after) and finished:
-            return
+        next_update = policy.status.next_update
+        is_next_coming = has_uploads or (next_update.reason and not next_update.not_before)
+        if update and not update.is_running and update.number > after:
+            if update.outcome is not Outcome.SERVED and (started_at or not is_next_coming):
+                raise DataVectorError(f"{policy.name}: {update.message}", remedy="`datavector status` says what to do")
+            if finished and not is_next_coming:
+                return
         sleep(POLL_SECONDS)
 
 
@@ -122,27 +128,22 @@ def _choose_policy(view: View, name: str | None) -> MergePolicy:
 
 
 def _finished_model(policy: MergePolicy, view: View) -> ModelVersion | None:
-    """Return the served version, unless it is interim, withheld after a restore, or has just been revoked."""
+    """Return the served version, if it is a last model, and not interim, withheld after a restore or just revoked."""
     served = served_by_policy(view.versions).get(policy.name)
     is_served = served and served.name == policy.status.served_version
-    return served if served and is_served and not served.status.is_interim else None
+    return served if served and is_served and served.status.is_last and not served.status.is_interim else None
 
 
-def _has_ended_well(policy: MergePolicy, after: int) -> bool:
-    """Return False while an update is running or due, and True if the last one has served its model."""
-    status, update = policy.status, policy.status.update
+def _require_runnable(policy: MergePolicy, store: Store) -> None:
+    problem = f"policy {policy.name} cannot run an update"
+    if not find_bases(store.bases(), policy.spec.base_model_ref):
+        raise DataVectorError(problem, remedy=f"import its base model {policy.spec.base_model_ref!r}")
     for condition, bad_value in (
         (policy.condition("Stalled"), "True"),
         (policy.condition(BASE_MODEL_CURRENT), "False"),
     ):
         if condition.status == bad_value:
-            raise DataVectorError(f"policy {policy.name} cannot run an update", remedy=condition.message)
-    next_begins_now = status.next_update.reason and not status.next_update.not_before
-    if update is None or update.is_running or update.number <= after or next_begins_now:
-        return False
-    if update.outcome is not Outcome.SERVED:
-        raise DataVectorError(f"{policy.name}: {update.message}", remedy="`datavector status` says what to do")
-    return True
+            raise DataVectorError(problem, remedy=condition.message)
 
 
 def _sentence(policy: MergePolicy) -> str:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection
 from datetime import datetime
 
 from aggregator.control.planning.policy_state import PolicyState
+from aggregator.control.planning.steps import retraining_limit
 from aggregator.control.planning.update_start import next_update
 from aggregator.resources.update import Outcome, StepName, UpdateStatus
 from aggregator.resources.version import SERVED
@@ -13,11 +15,14 @@ from datavector.utils.console import format_count, format_list
 
 MAX_LENGTH = 120
 TIME_FORMAT = "%-d %b %H:%M UTC"
+WITHOUT_LAST_CLAUSE = re.compile(r"(.+)(?:[;.] |, as |, which )")
 WORK = {StepName.COLLECTING: "uploaded", StepName.RETRAINING: "retrained", StepName.EVALUATING: "evaluated"}
 
 
 def fit(sentence: str) -> str:
-    """Cut a sentence to MAX_LENGTH. Only one that quotes a condition's message can be longer."""
+    """Cut a sentence to MAX_LENGTH, by clauses if possible. Only one that quotes a condition can be longer."""
+    while len(sentence) > MAX_LENGTH and (shorter := WITHOUT_LAST_CLAUSE.match(sentence)):
+        sentence = shorter[1]
     return sentence if len(sentence) <= MAX_LENGTH else f"{sentence[: MAX_LENGTH - 3]}..."
 
 
@@ -60,19 +65,22 @@ def _describe_step(state: PolicyState, update: UpdateStatus, now: datetime) -> s
     request = state.policy.status.training
     start = f"{update.step}: {delivered} of {delivered + max(len(awaited), missing)} have {WORK[update.step]}"
     deadline = f"{update.waits_until:{TIME_FORMAT}}" if update.waits_until and now < update.waits_until else ""
+    if not deadline and update.step is StepName.RETRAINING:
+        deadline = f"{retraining_limit(update, now):{TIME_FORMAT}}"
     if request and request.candidates and not (awaited and deadline):
         top_ups = format_count(request.top_ups, "top-up")
         return _naming(f"{start}; waiting for a cohort: {top_ups} from any of {{}}", request.candidates)
     if awaited:
         return _naming(f"{start}; waiting for {{}}" + (f" until {deadline}" if deadline else ""), awaited)
-    if request and request.hospitals:
-        return _naming(f"{start}; waiting for any of {{}}", request.hospitals)
+    if request and (willing := request.hospitals.keys() - (update.declined or {})):
+        return _naming(f"{start}; waiting for any of {{}}", willing)
     if not missing:
         return f"{start}; merging at {deadline} unless more arrive" if deadline else start
     cause = ", as a vector is quarantined" if state.vectors.quarantined else ""
     if len(state.first_vectors) >= state.policy.spec.trigger.min_hospitals:
         return f"{start}; waiting for a cohort{cause or ', and no other hospital accepts top-ups'}"
-    return f"{start}; waiting for {format_count(missing, 'more hospital')}{cause}"
+    sentence = f"{start}; waiting for {format_count(missing, 'more hospital')}"
+    return _naming(f"{sentence}; declined by {{}}", update.declined) if update.declined else sentence + cause
 
 
 def _naming(template: str, hospitals: Collection[str]) -> str:

@@ -16,7 +16,7 @@ from aggregator.embedded.main import open_registry
 from aggregator.embedded.registry import REGISTRY_FILE
 from aggregator.embedded.status import wait_for_update
 from aggregator.receiver.resource_view import ResourceView
-from aggregator.store.files import STORE_MARKER
+from aggregator.store.files import STORE_MARKER, Store
 from aggregator.store.inbox import Inbox
 from datavector.commands.main import command_line
 from datavector.errors import DataVectorError, UsageError
@@ -128,6 +128,28 @@ def test_wait_fails_if_the_model_is_held_back(aggregator):
     with pytest.raises(DataVectorError, match="update 1 began") as caught:
         aggregator.wait(lambda: aggregator.merge("north", "south"))
     assert caught.value.exit_code == 1
+
+
+def test_wait_fails_if_the_update_is_abandoned_while_its_interim_model_is_served(aggregator, small_base, tmp_path):
+    aggregator.registry.set_policies([policy_for_base(small_base)])
+    aggregator.merge("north")
+    successor = make_base(tmp_path / "successor", elements=7)
+    Store(aggregator.root).import_base(successor.path)
+
+    def move():
+        aggregator.registry.set_policies([policy_for_base(successor)])
+        aggregator.reconcile()
+
+    with pytest.raises(DataVectorError, match="its base model is no longer trained"):
+        aggregator.wait(lambda: aggregator.merge("south"), move)
+
+
+def test_wait_fails_without_the_base_model(aggregator):
+    aggregator.merge("north", "south")
+    aggregator.registry.set_policies([policy("small", base="misspelt")])
+    aggregator.reconcile()
+    with pytest.raises(DataVectorError, match="import its base model 'misspelt'"):
+        aggregator.wait()
 
 
 def test_wait_fails_for_a_retired_base_model(tmp_path: Path):

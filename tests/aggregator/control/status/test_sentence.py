@@ -62,6 +62,29 @@ def test_retraining_that_lacks_enough_names_hospitals_that_are_no_members():
     assert planner.status.waiting_for == "Retraining: 1 of 2 have retrained; waiting for any of b, c"
 
 
+def test_step_that_lacks_enough_names_the_members_that_decline():
+    planner = Planner(expectedMembers=[*"abc"])
+    planner.upload("a")
+    planner.report("bc", training_refusal="privacy.min_noise")
+    assert planner.status.waiting_for.endswith("waiting for 1 more hospital; declined by b, c")
+
+
+def test_retraining_that_lacks_enough_after_its_deadline_says_when_it_is_skipped():
+    planner = Planner(expectedMembers=[*"abc"])
+    planner.upload("abc")
+    planner.wait(2 * DAY)
+    assert planner.status.waiting_for.endswith("waiting for a, b, c until 5 Feb 00:00 UTC")
+
+
+def test_long_reason_is_cut_between_clauses():
+    planner = Planner.with_model()
+    planner.change(versions_with_thresholds=frozenset({planner.newest.name}))
+    planner.upload("abc")
+    planner.retrain("abc")
+    planner.wait(DAY)
+    assert planner.status.waiting_for == f"{planner.newest.name} is not served: it waits for a hospital to evaluate it"
+
+
 def test_ended_update_says_why_there_is_no_newer_model():
     held = Planner.with_model(gate={})
     assert held.status.waiting_for == f"{held.newest.name} is not served: it waits for manual approval"
