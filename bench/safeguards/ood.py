@@ -114,7 +114,9 @@ def print_error_rates(
             for limit in (synthetic, None) if references else ():
                 fitted = (OodDetector.fit(drawn, options, seed, foreign=limit) for seed, drawn in enumerate(references))
                 detectors = [*filter(None, fitted)]
-                refused = [[np.mean(detector.distances(own) >= 1) for own in test.values()] for detector in detectors]
+                refused = [
+                    [np.mean(detector.distances(split) >= 1) for split in test.values()] for detector in detectors
+                ]
                 accepted = [detector.distances(foreign) < 1 for detector in detectors]
                 shares = (np.mean(refused), np.mean(refused, axis=0).max(), np.mean(accepted))
                 cells.append(" / ".join(f"{100 * share:.1f}" for share in shares))

@@ -2,8 +2,8 @@
 
 Only the network, training and evaluation (`hospital`), and the job's screening and export (`jobs`) are replaced.
 
-    def test_absent_member_delays_the_model(found):
-        consortium = found(expectedMembers=[*"abc"])
+    def test_absent_member_delays_the_model(new_consortium):
+        consortium = new_consortium(expectedMembers=[*"abc"])
         consortium.start("a", "b", every=DAY)
         consortium.run(WEEK)
         assert consortium.served is None
@@ -319,7 +319,7 @@ def open_consortium(backend: Backend | None = None, **spec: object) -> Iterator[
 
 
 @pytest.fixture
-def found():
-    """A factory, `found(**policy_spec)`, of consortia in which no agent is started yet."""
+def new_consortium():
+    """A factory, `new_consortium(**policy_spec)`, of consortia in which no agent is started yet."""
     with ExitStack() as stack:
         yield lambda backend=None, **spec: stack.enter_context(open_consortium(backend, **spec))

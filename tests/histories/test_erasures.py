@@ -29,9 +29,9 @@ def had_a_gap(consortium: Consortium) -> bool:
 
 
 @pytest.mark.parametrize(("every", "days"), [(None, 1), (DAY, 5), (WEEK, 28)], ids=["always on", "nightly", "weekly"])
-def test_erasure_skips_the_minimum_interval_and_costs_no_day_without_a_model(found, every, days):
+def test_erasure_skips_the_minimum_interval_and_costs_no_day_without_a_model(new_consortium, every, days):
     wait = {"waitSeconds": ((every or DAY) + DAY).total_seconds()}
-    consortium = with_model(found(expectedMembers=[*"abc"], generations=wait, **MONTHLY), every=every)
+    consortium = with_model(new_consortium(expectedMembers=[*"abc"], generations=wait, **MONTHLY), every=every)
     before = consortium.served.name
     patient = consortium.erase("a", within=60 * DAY)
     assert is_served(consortium, "a", patient)
@@ -42,8 +42,8 @@ def test_erasure_skips_the_minimum_interval_and_costs_no_day_without_a_model(fou
     assert max(consortium.trainings.values()) == 2
 
 
-def test_deadline_revokes_the_model_if_no_cohort_replaces_it(found):
-    consortium = with_model(found(expectedMembers=[*"abc"]))
+def test_deadline_revokes_the_model_if_no_cohort_replaces_it(new_consortium):
+    consortium = with_model(new_consortium(expectedMembers=[*"abc"]))
     consortium.stop("b", "c")
     consortium.erase("a", within=5 * DAY)
     consortium.run(5 * DAY - HOUR)
@@ -53,8 +53,8 @@ def test_deadline_revokes_the_model_if_no_cohort_replaces_it(found):
     assert not unconfirmed_erasures(consortium.agents["a"].state.ledger)
 
 
-def test_absent_hospital_loses_the_vector_that_it_retrained_from_the_patients_model(found):
-    consortium = with_model(found(expectedMembers=[*"abcd"]), "abcd")
+def test_absent_hospital_loses_the_vector_that_it_retrained_from_the_patients_model(new_consortium):
+    consortium = with_model(new_consortium(expectedMembers=[*"abcd"]), "abcd")
     consortium.stop("d")
     patient = consortium.erase("a")
     consortium.finish_updates(within=10 * DAY)
@@ -68,8 +68,8 @@ def test_absent_hospital_loses_the_vector_that_it_retrained_from_the_patients_mo
 @pytest.mark.usefixtures("no_refused_writes")
 @pytest.mark.parametrize("backend", ["sqlite", KUBERNETES], indirect=True)
 @pytest.mark.parametrize("loses_resources", [False, True])
-def test_two_erasures_end_through_a_kill_and_a_restore(found, backend, loses_resources):
-    consortium = with_model(found(backend, expectedMembers=[*"abc"], **MONTHLY))
+def test_two_erasures_end_through_a_kill_and_a_restore(new_consortium, backend, loses_resources):
+    consortium = with_model(new_consortium(backend, expectedMembers=[*"abc"], **MONTHLY))
     patients = {name: consortium.erase(name) for name in "ab"}
     consortium.aggregator.actions_until_kill = 1
     consortium.run(0.75 * HOUR)

@@ -24,9 +24,9 @@ def test_history_serves_the_same_hospitals_in_kubernetes_as_in_sqlite(backend, s
 
 
 @pytest.mark.parametrize(("together", "revealed"), [(1, [("c",)]), (2, [])])
-def test_joiner_is_revealed_only_without_the_cohort_rule(found, together, revealed):
+def test_joiner_is_revealed_only_without_the_cohort_rule(new_consortium, together, revealed):
     """The control of `revealed_groups`."""
-    consortium = found(trigger={"together": together}, generations={"most": 0})
+    consortium = new_consortium(trigger={"together": together}, generations={"most": 0})
     for hospitals in ("ab", "c"):
         consortium.start(*hospitals)
         consortium.run(DAY)

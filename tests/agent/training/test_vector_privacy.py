@@ -72,8 +72,10 @@ def test_vector_has_the_recipes_noise_and_no_head_and_announces_its_training(bas
 def test_own_model_has_the_trained_weights_and_a_head_of_its_own(base, tmp_path):
     agent, info = train_hospital(tmp_path, base)
     path = agent.state.find_own_model(base, info)
-    with base.open_weights(path) as own, base.open_weights(agent.state.tuned_weights) as tuned:
-        changed = {name for name in own.layout.by_name if not np.array_equal(own.read(name), tuned.read(name))}
+    with base.open_weights(path) as own_model, base.open_weights(agent.state.tuned_weights) as tuned:
+        changed = {
+            name for name in own_model.layout.by_name if not np.array_equal(own_model.read(name), tuned.read(name))
+        }
     assert changed == {*base.head_tensors}
     assert path.stat().st_mode & 0o777 == 0o600
     agent, info = train_hospital(tmp_path, base, bright_seed=1)
