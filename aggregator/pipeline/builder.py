@@ -102,20 +102,23 @@ class VersionBuilder:
         """
         outliers: dict[str, str] = {}
         similarity: dict[str, Any] = {}
-        max_case_images = self.base.classes.max_images
         available = [entry for entry in self.version.spec.inputs if entry.data_vector in self.vectors]
         for generation in sorted({entry.generation for entry in available}):
             entries = [entry for entry in available if entry.generation == generation]
             measures = measure_vectors(self.base, [self.vectors[entry.data_vector] for entry in entries])
-            steps = [self.base.recipe.expected_steps(entry.sample_count, max_case_images) for entry in entries]
+            steps = [self._training_length(entry) for entry in entries]
             for entry, reason in zip(entries, find_outliers(measures, np.array(steps)), strict=True):
                 if reason and not entry.is_inherited:
                     outliers[entry.data_vector] = reason
             similarity = _summarise_similarity([entry.hospital for entry in entries], measures.gram)
-        has_passed_before = (
-            self.version.added_vectors in self.store.released_vectors().values()
-        )  # perhaps by other limits
+        has_passed_before = self.version.added_vectors in self.store.released_vectors().values()
         return {} if has_passed_before else outliers, similarity
+
+    def _training_length(self, entry: VersionInput) -> float:
+        """Return a vector's steps at the recipe's learning rate. A hospital may have trained longer, or faster."""
+        recipe, training = self.base.recipe, entry.training
+        announced = training.steps * training.learning_rate / recipe.learning_rate if training else 0
+        return max(recipe.expected_steps(entry.sample_count, self.base.classes.max_images), announced)
 
     def find_swapped_labels(self, exclude: Set[str]) -> dict[str, str]:
         """Return {vector name: reason} for the new first vectors, but those in `exclude`, that confuse two classes."""

@@ -224,6 +224,8 @@ def _print_summary(output: Path, base: BaseModelFolder) -> None:
             f"or ask every hospital to set privacy.min_noise = {recipe.noise:g}",
             err=True,
         )
+    elif recipe.noise > max(base.measured_noise, minimum):
+        typer.echo("warning: that much noise can ruin the model; try it first with `datavector simulate`", err=True)
     typer.echo(base.digest)
 
 

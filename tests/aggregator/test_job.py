@@ -179,6 +179,26 @@ def test_outsized_vector_is_reported_although_the_release_fails(store, deliver, 
     assert "failure" in report
 
 
+@pytest.mark.parametrize(("rate_factor", "is_outsized"), [(1, True), (6, False)])
+def test_vector_may_be_longer_if_its_hospital_announced_a_faster_training(
+    store, deliver, small_base, rate_factor, is_outsized
+):
+    others = [deliver(store, small_base, name) for name in ("north", "south")]
+    usual = deliver(store, small_base, "east")
+    with small_base.open() as base, open_vector(store.blob("east", usual.spec.artifact.digest), small_base) as delta:
+        tuned = {name: base.read(name) + 4 * delta.read(name) for name in delta.layout.by_name}
+    recipe = small_base.recipe
+    training = Training(
+        epochs=recipe.epochs,
+        steps=recipe.expected_steps(usual.spec.sample_count),
+        learning_rate=rate_factor * recipe.learning_rate,
+        noise=recipe.noise,
+    )
+    long = with_spec(deliver(store, small_base, "east", tuned=tuned), training=training)
+    report = build_version(store, write_version(store, small_base, *others, long).name)
+    assert list(report["outliers"]) == [long.name] * is_outsized
+
+
 def test_first_vector_with_swapped_labels_is_reported_with_its_pair(store, deliver, reference_base):
     north = deliver(store, reference_base, "north")
     south = deliver(store, reference_base, "south", tuned=swapped_head(reference_base))

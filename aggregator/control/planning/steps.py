@@ -19,7 +19,7 @@ from aggregator.resources.update import Outcome, StepName, TrainingRequest, Upda
 from aggregator.resources.vector import DataVector, last_sequence
 from aggregator.resources.version import ModelVersion, Phase
 
-FOUNDERS_WAIT = timedelta(days=10)  # founders often start on different days
+FIRST_MODEL_WAIT = timedelta(days=10)  # members often start on different days
 MAX_RETRAINING = timedelta(days=35)  # some hospitals connect only once a month
 
 
@@ -178,7 +178,7 @@ def _with_collecting_deadline(state: PolicyState, update: UpdateStatus, now: dat
         return update.changed(enough_at=None, waits_until=None)
     enough_at = discard_future(update.enough_at or now, now)
     if spec.expected_members:
-        deadline = enough_at + max(FOUNDERS_WAIT, spec.generations.max_wait)
+        deadline = enough_at + max(FIRST_MODEL_WAIT, spec.generations.max_wait)
     else:
         last_arrival = max(discard_future(vector.arrived_at, now) for vector in state.first_vectors.values())
         quiet_at = last_arrival + timedelta(seconds=spec.trigger.quiet_period_seconds)
