@@ -184,7 +184,7 @@ class _Recorder(TorchFunctionMode):
         self.calls: list[_Call] = []
 
     def __enter__(self) -> _Recorder:
-        super().__enter__()  # type: ignore[no-untyped-call]
+        super().__enter__()
         return self
 
     def __torch_function__(self, function: Callable[..., Any], _types: Any, args: Any = (), kwargs: Any = None) -> Any:

@@ -16,6 +16,7 @@ import tempfile
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
+from typing import cast
 
 import numpy as np
 import torch
@@ -51,7 +52,7 @@ class Embedder:
         self.network = build_model(base)
         load_weights(self.network, base, weights)
         encoder = self.network.get_submodule("encoder")
-        encoder.layers = encoder.layers[: self.block + 1]
+        encoder.layers = cast(torch.nn.Sequential, encoder.layers)[: self.block + 1]
 
     def embed(self, images: torch.Tensor) -> FloatArray:
         features = run_inference(self.network, self.base, images, block=self.block, dtype=torch.bfloat16).block_features

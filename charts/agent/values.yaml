@@ -157,7 +157,7 @@ evaluation:
 # Limits on what uploads reveal.
 privacy:
   # Maximum distance of a merged model from the base model, less its noise, as a multiple of that of this hospital's own
-  # model. Benign models stay below 3, unless this hospital learnt far less than the others.
+  # model. Honest models stay below it, unless this hospital learnt far less than others.
   maxUpdateNormRatio: 10
   # Least noise on a vector, as a share of the weights, such as 0.08. If the base model's recipe has less, the agent
   # does not train. By default 0.08 for DINOv2-S, and otherwise the level that was measured for the base model.

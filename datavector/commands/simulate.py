@@ -117,7 +117,7 @@ def simulate(
     epochs: EpochsOption = None,
     learning_rate: LearningRateOption = None,
     min_steps: MinStepsOption = None,
-    augment: AugmentOption = None,
+    augment: AugmentOption = "",
     noise: NoiseOption = None,
     flip: Annotated[FlipChoice | None, _option(BASE_MODEL, "Flips that keep the label. Default: none.")] = None,
     resize_mode: Annotated[

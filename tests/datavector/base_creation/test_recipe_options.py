@@ -35,12 +35,13 @@ def test_hospital_with_default_settings_trains_as_the_coordinator_chose(create, 
 
 
 @pytest.mark.parametrize(("options", "noise"), [((), 0.08), (("--noise", "0.16"), 0.16), (("--noise", "0"), 0)])
-def test_noise_is_measured_and_a_lower_level_gets_a_warning(create, tmp_path, options, noise):
+def test_noise_is_measured_and_another_level_gets_a_warning(create, tmp_path, options, noise):
     output = create(*options).output
     base = BaseModelFolder.load(tmp_path / "base")
     assert (base.recipe.noise, base.measured_noise) == (noise, 0.08)
     assert f"noise on vectors: {noise:.0%}; the network bears 8%" in output
     assert ("privacy.min_noise" in output) == (noise < 0.08)
+    assert ("can ruin the model" in output) == (noise > 0.08)
 
 
 @pytest.mark.parametrize("options", [("--augment", "degrees"), ("--augment", "degrees=few"), ("--noise", "8")], ids=str)
