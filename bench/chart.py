@@ -1,8 +1,8 @@
 """Draw the README's chart, from the probabilities that `bench.recorded` keeps.
 
-    python -m bench.chart DATA docs/results.svg
+    python -m bench.chart docs/results.svg DATA/knee --recipe 70px-12-epochs-200-steps
 
-DATA holds the data sets `knee` and `skin-sites`. The figures are those of `bench.accuracy`.
+The data sets may be `knee` and `skin-sites`. The figures are those of `bench.accuracy`.
 """
 
 from __future__ import annotations
@@ -16,7 +16,6 @@ from datavector.apps.simulation.experiment import POOLED_TRAINING, merged_name
 from datavector.apps.simulation.report.results import format_difference
 from datavector.evaluation.bootstrap import AUROC_WITHIN
 
-RECIPE = "126px-12-epochs-200-steps"
 MERGED = merged_name(1)
 PANELS = {  # the title of each column of `bench.accuracy.score`
     "knee": "Knee X-rays",
@@ -28,7 +27,7 @@ CAPTION = "AUROC in %. The bars run from 50, which is guessing, to 100. In brack
 GUESSING = 0.5
 WIDTH, HEIGHT = 820, 172
 MARGIN = 18
-FIRST_PANEL_X, PANEL_STEP, PANEL_WIDTH = 84, 246, 226
+FIRST_PANEL_X, PANEL_GAP = 84, 20
 FIRST_BAR_Y, BAR_STEP, BAR_HEIGHT = 38, 26, 21
 BASELINE = 15  # of a bar's text, below the bar's top
 
@@ -43,22 +42,24 @@ def draw_chart(columns: dict[str, Column]) -> Iterator[str]:
     yield f'<rect x="0.5" y="0.5" width="{WIDTH - 1}" height="{HEIGHT - 1}" rx="12" fill="#fff" stroke="#d0d7de"/>'
     for index, (label, _) in enumerate(BARS.values()):
         yield f'<text x="{MARGIN}" y="{FIRST_BAR_Y + index * BAR_STEP + BASELINE}">{label}</text>'
-    for index, (name, title) in enumerate(PANELS.items()):
-        yield f'<g transform="translate({FIRST_PANEL_X + index * PANEL_STEP})">'
-        yield from draw_panel(title, columns[name])
+    names = [name for name in PANELS if name in columns]
+    step = (WIDTH - FIRST_PANEL_X - MARGIN + PANEL_GAP) // len(names)
+    for index, name in enumerate(names):
+        yield f'<g transform="translate({FIRST_PANEL_X + index * step})">'
+        yield from draw_panel(PANELS[name], columns[name], step - PANEL_GAP)
         yield "</g>"
     yield f'<text x="{FIRST_PANEL_X}" y="{HEIGHT - 14}" font-size="12" fill="#4a5862">{CAPTION}</text>'
     yield "</svg>"
 
 
-def draw_panel(title: str, column: Column) -> Iterator[str]:
+def draw_panel(title: str, column: Column, width: int) -> Iterator[str]:
     """Yield a title, a bar for each model, and the merged model's gain over training alone."""
     yield f'<text y="{FIRST_BAR_Y - 11}" font-weight="700">{title}</text>'
     for index, (row, (_, colour)) in enumerate(BARS.items()):
         auroc = column[row].estimate(AUROC_WITHIN).value
-        length = PANEL_WIDTH * (auroc - GUESSING) / (1 - GUESSING)
+        length = width * (auroc - GUESSING) / (1 - GUESSING)
         y = FIRST_BAR_Y + index * BAR_STEP
-        yield f'<rect y="{y}" width="{PANEL_WIDTH}" height="{BAR_HEIGHT}" fill="#eef1f4"/>'
+        yield f'<rect y="{y}" width="{width}" height="{BAR_HEIGHT}" fill="#eef1f4"/>'
         yield f'<rect y="{y}" width="{length:.1f}" height="{BAR_HEIGHT}" fill="{colour}"/>'
         yield f'<text x="{length - 6:.1f}" y="{y + BASELINE}" text-anchor="end" fill="#fff">{100 * auroc:.1f}</text>'
     gain = format_difference((column[MERGED] - column[ALONE]).estimate(AUROC_WITHIN))
@@ -68,10 +69,11 @@ def draw_panel(title: str, column: Column) -> Iterator[str]:
 
 def main() -> None:
     parser = create_parser(__doc__)
-    parser.add_argument("data", type=Path, help="the folder above the data sets")
     parser.add_argument("output", type=Path, help="the SVG file to write")
+    parser.add_argument("data", type=Path, nargs="+", help="the data sets' folders")
+    parser.add_argument("--recipe", required=True, help="see bench.recorded")
     arguments = parser.parse_args()
-    columns = score([arguments.data / "knee", arguments.data / "skin-sites"], RECIPE)
+    columns = score(arguments.data, arguments.recipe)
     arguments.output.write_text("\n".join(draw_chart(columns)) + "\n", encoding="utf-8")
 
 

@@ -32,7 +32,7 @@ SMALLEST = {
         "Best combination",
     ),
     "models.case_training": ("cost 2", {}, "MiB"),
-    "chart": ("{data}/recorded {data}/chart.svg", {}, "Merging: "),
+    "chart": ("{data}/chart.svg {data}/recorded/knee --recipe 70px-12-epochs-200-steps", {}, "Merging: "),
     "speed.consent": ("--images 40", {}, "One objection"),
     "speed.cpu": ("", {"STEPS": 4}, "Ratio"),
     "speed.gpu": ("", {"NETWORKS": {"all": TINY}, "GPU_ONLY_NETWORKS": {}}, "images/s"),
