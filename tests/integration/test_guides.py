@@ -110,8 +110,8 @@ def test_demo_prints_the_samples_of_the_quickstart(clone):
 
 
 def test_quickstart_predicts_with_the_demos_release(clone):
-    replacements = {"  Not ruled out: keratosis.\n": ""}  # another processor's model may rule it out
-    _, guide = page("docs/quickstart.md", replacements).split(VERIFY_STEP)
+    _, guide = page("docs/quickstart.md").split(VERIFY_STEP)
+    guide = re.sub(r"(?m)  +(calibrated|unknown|0\.998)$", "", guide)  # another processor's model may lack that column
     assert_samples_are_printed(guide, GuideReader(clone))
 
 
