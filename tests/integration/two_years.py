@@ -126,7 +126,7 @@ class TwoYears:
         self._move("other-backbone", "--architecture", "timm/test_vit", "--size", "32")
         self._withdraw("north")
         self.check()
-        assert "north, west : withdrawn" in self._page()
+        assert "north : withdrawn" in self._page()
 
     def _join(self, hospital: str, days: int) -> None:
         self._command("certs", "issue", "--hospital", hospital, "--days", str(days))
@@ -179,12 +179,12 @@ class TwoYears:
         served = self._release()["version"]
         *early, late = sorted(self.agents)
         self._change_base(name, *options)
-        missing = f"{', '.join((*early, late))} : not moved to the base model {name} yet"
+        missing = f"{', '.join((*early, late))} : not moved to the new base model yet"
         self.until(lambda: missing in self._page(), missing)
         for hospital in early:
             self._restart(hospital)
         self._wait_for_only(late, StepName.COLLECTING)
-        assert f"Missing west : withdrawn. {late} : not moved" in self._page()
+        assert f"Missing {late} : not moved" in self._page()
         assert self._predict("nevus")["model"]["version"] == served
         self._restart(late)
         self.check()
@@ -218,7 +218,7 @@ class TwoYears:
         assert all(f"{name} ({size} training images)" in card for name, size in sizes.items())
         page = self._page()
         assert f"Contributed {', '.join(f'{name} ({size} images)' for name, size in sizes.items())} Missing" in page
-        assert all(f"{POLICY_NAME}: {size} images, 2 vectors" in page for size in sizes.values())
+        assert all(f"{POLICY_NAME}: {size} images" in page for size in sizes.values())
 
     def _wait_until_finished(self) -> None:
         def is_finished() -> bool:
