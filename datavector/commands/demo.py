@@ -39,6 +39,7 @@ def demo(
     architecture: Annotated[
         str, typer.Option(help="Pretrained network, as in `datavector base create`. Default: dinov2_small.")
     ] = "",
+    weights: Annotated[str, typer.Option(help="Its weights, as in `datavector base create`.")] = "",
     method: Annotated[str, typer.Option(help="Merge method; auto is the base model's.")] = "auto",
     withdrawal: Annotated[
         bool, typer.Option("--withdrawal", help="Also show a hospital withdrawing its data vector.")
@@ -60,6 +61,7 @@ def demo(
         epochs=epochs,
         seed=seed,
         architecture=architecture,
+        weights=weights or None,
         method=method,
         withdrawal=withdrawal,
         device=device or "auto",

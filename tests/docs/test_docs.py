@@ -53,7 +53,7 @@ SETTINGS: tuple[type[Schema], ...] = AgentSettings, AggregatorSettings, ArchiveS
 FILE_NAME = re.compile(
     r".*\.(crt|csr|csv|html|jpe?g|jsonl?|key|np[yz]|onnx|pbtxt|png|py|safetensors|sig|sqlite|toml|txt|yaml)"
 )
-NON_SETTING_PREFIX = re.compile(r"datavector\.|\w+\.example\.org|resources\.|spec\.|torch\.")
+NON_SETTING_PREFIX = re.compile(r"datavector\.|model\.|\w+\.example\.org|resources\.|spec\.|torch\.")
 PAGE_MENTION = re.compile(r"(?<!\w/)(docs/[\w-]+\.md|bench/README\.md)(?:#([\w-]+))?")  # not in a URL
 SOURCE_FOLDERS = "agent", "aggregator", "bench", "charts", "datavector", "devcluster", "images", "proto"
 SOURCE_SUFFIXES = ".html", ".js", ".json", ".md", ".proto", ".py", ".sh", ".tpl", ".txt", ".yaml"
@@ -280,6 +280,8 @@ def condition_names(module_name: str) -> Iterator[str]:
                 expressions += [reason.body, reason.orelse] if isinstance(reason, ast.IfExp) else [reason]
             case ast.Call(func=ast.Name("ready_conditions" | "not_ready_conditions"), args=[reason, *_]):
                 expressions.append(reason)
+            case ast.Call(func=ast.Name("_unless"), args=[_, *reasons]):
+                expressions += reasons
             case ast.Dict(keys=condition_types):
                 expressions += condition_types
     for expression in expressions:

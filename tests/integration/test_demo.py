@@ -41,7 +41,8 @@ def finished_demo(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Pa
     demo = Process(
         [
             "tests.harness.forked", "demo", "--data", "images", "--hospital-column", "site", "--images", "24",
-            "--architecture", ARCHITECTURE, "--pixel-type", "raw", "--epochs", "1", "--withdrawal", "--output", "out",
+            "--architecture", ARCHITECTURE, "--weights", "random", "--pixel-type", "raw",
+            "--epochs", "1", "--withdrawal", "--output", "out",
         ],
         folder / "log",
     )  # fmt: skip

@@ -25,7 +25,7 @@ from tests.integration.processes import Process
 
 pytestmark = pytest.mark.timeout(2400)  # a test may first wait for the demo
 
-TINY = f"--architecture {ARCHITECTURE} --size"
+TINY = f"--architecture {ARCHITECTURE} --weights random --size"
 AGENT_PAGE = "docs/install-the-agent.md"
 VERIFY_STEP = "\n## 3. Verify the release\n"
 CLASS = "|".join([*LABELS, r"kl\d"])

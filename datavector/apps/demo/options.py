@@ -34,6 +34,7 @@ class DemoOptions:
         images: the maximum number of training images per hospital.
         architecture: the base model's network; "" for the default.
         method: name of the merge method; "auto" for the base model's.
+        weights: the network's weights; None for its published ones.
         withdrawal: whether the first hospital withdraws its vector after the first merge.
         device: the setting `training.device`, for all that the demo computes.
         table: how to read the manifest, as arguments of `ManifestOptions`.
@@ -50,6 +51,7 @@ class DemoOptions:
     seed: int
     architecture: str
     method: str
+    weights: str | None = None
     withdrawal: bool = False
     device: DeviceName = "auto"
     table: Mapping[str, Any] = field(default_factory=dict)

@@ -41,6 +41,7 @@ def create_base_model(options: DemoOptions, images: DemoImages) -> BaseModelFold
         base = create_and_warm_start(
             folder / "base",
             architecture=architecture,
+            weights=options.weights,
             size=dinov2_size if architecture in DINOV2_CONFIGS else None,
             classes=folder / "classes.txt",
             images=manifest,
