@@ -281,7 +281,8 @@ def condition_names(module_name: str) -> Iterator[str]:
             case ast.Call(func=ast.Name("ready_conditions" | "not_ready_conditions"), args=[reason, *_]):
                 expressions.append(reason)
             case ast.Call(func=ast.Name("_unless"), args=[_, *reasons]):
-                expressions += reasons
+                for reason in reasons:
+                    expressions += [reason.body, reason.orelse] if isinstance(reason, ast.IfExp) else [reason]
             case ast.Dict(keys=condition_types):
                 expressions += condition_types
     for expression in expressions:

@@ -328,7 +328,7 @@ CASES: dict[str, BadInput] = {
     # missing releases, stores and folders
     "no Ready release": BadInput(
         1,
-        ("policy 'trial' has no Ready version (0 of 2 hospitals; waiting for 2 more",),  # other cases may have polled
+        ("policy 'trial' has no Ready version (Collecting: no vector yet; waiting for 2 hospitals)",),
         lambda ws: ["release", "fetch", "--output", ws.folder / "release", *ws.agent("")[1:3]],
     ),
     "verify on a folder without a release": BadInput(
@@ -443,7 +443,7 @@ def test_agent_refuses_to_start_on_full_disk(consortium: Consortium, small_disk:
     small_disk(consortium.folder / "small", 3)
     agent = consortium.agent("north", aggregator.address, "--once", state=consortium.folder / "small" / "state")
     assert agent.wait() == 1
-    assert "error: no space left for 65 MiB on the disk of" in agent.output
+    assert "error: no space left for 71 MiB on the disk of" in agent.output
     assert "Traceback" not in agent.output
 
 
