@@ -118,7 +118,8 @@ def _train_with_safe_seed(agent: Agent, inputs: TrainingInputs, previous: Vector
     state = agent.state
     seed = agent.settings.training.seed
     history = TrainingHistory.read(state)
-    sent = [sha256 for base, sha256 in state.ledger.vectors() if base == inputs.base.digest]
+    # Those of other base models count too: one that differs only in its name or noise gives the same weights.
+    sent = [sha256 for _, sha256 in state.ledger.vectors()]
     was_sent = previous.sha256 in sent
     sent += filter(None, [inputs.policy.last_vector.sha256])
     last_sha256 = previous.sha256 or (sent[-1] if sent else "0")

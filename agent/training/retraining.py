@@ -18,6 +18,7 @@ from pathlib import Path
 from agent.consent.guard import ConsentGuard
 from agent.consent.restarts import reset_restarts
 from agent.consent.roster import TRAINING_SPLITS
+from agent.data.training_history import TrainingHistory
 from agent.evaluation.distance import require_near_base
 from agent.runtime import Agent
 from agent.state_folder import StateFolder
@@ -70,7 +71,8 @@ def retrain(
             f"not retrained {origin}, which would be generation {start.generation}: "
             f"training.max_generation is {settings.max_generation}"
         )
-    if not _is_repeat(agent, start) and _count_recent_retrainings(agent, announced) >= settings.max_retrains_per_day:
+    # Repeats are bounded too, since each can have nearly the same weights under fresh noise.
+    if _count_recent_retrainings(agent, announced) >= settings.max_retrains_per_day + _is_repeat(agent, start):
         return f"retraining {origin} is postponed: training.max_retrains_per_day is {settings.max_retrains_per_day}"
     if must_wait(agent, f"retraining {origin}"):
         return ""
@@ -97,6 +99,7 @@ def _build_and_send(
     # After a patient is erased, the hospital withdraws its vectors, and may get the same request again. Add the number
     # of erasures to the seed, so that the new vector differs from the withdrawn one.
     seed = retraining_seed(agent.settings.training.seed, start.name) + len(read_erasures(agent.state.ledger))
+    seed += TrainingHistory.read(agent.state).seed  # a top-up's request has the same name under every base model
     trained = train_and_subtract(agent, inputs, files, seed)
     info = VectorInfo(
         base_digest=inputs.base.digest,

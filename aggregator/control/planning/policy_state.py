@@ -1,4 +1,7 @@
-"""What is known about one policy at one moment."""
+"""What is known about one policy at one moment.
+
+Tests: tests/aggregator/control/planning/test_updates.py.
+"""
 
 from __future__ import annotations
 

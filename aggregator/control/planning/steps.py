@@ -2,6 +2,8 @@
 
 A member is awaited until it delivers, declines, has nothing new, is quarantined or has withdrawn. A step has *enough*
 if its merge would have `minHospitals` and a cohort.
+
+Tests: tests/aggregator/control/planning/test_updates.py.
 """
 
 from __future__ import annotations

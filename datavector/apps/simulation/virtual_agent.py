@@ -2,6 +2,8 @@
 
 The agent's loop has a thread, which runs only during `step`. Whenever the loop sleeps or trains, `step` returns, and
 `consortium` moves the clock on.
+
+Tests: tests/histories/test_timing.py.
 """
 
 from __future__ import annotations

@@ -69,6 +69,17 @@ def test_vector_has_the_recipes_noise_and_no_head_and_announces_its_training(bas
     assert info.training == TrainingUsed(epochs=1, steps=1, learning_rate=base.recipe.learning_rate, noise=0.08)
 
 
+def test_base_model_that_differs_only_in_its_noise_gets_other_weights(base, tmp_path):
+    agent, first = train_hospital(tmp_path, base)
+    record_as_sent(agent, first)
+    weights = agent.state.tuned_weights.read_bytes()
+    with base.open() as file:
+        tensors = {name: file.read(name) for name in file.layout.by_name}
+    noisier = replace(base, recipe=replace(base.recipe, noise=0.16)).with_weights(tmp_path / "noisier", tensors)
+    train_hospital(tmp_path, noisier)
+    assert agent.state.tuned_weights.read_bytes() != weights
+
+
 def test_own_model_has_the_trained_weights_and_a_head_of_its_own(base, tmp_path):
     agent, info = train_hospital(tmp_path, base)
     path = agent.state.find_own_model(base, info)
