@@ -184,7 +184,7 @@ class TwoYears:
         for hospital in early:
             self._restart(hospital)
         self._wait_for_only(late, StepName.COLLECTING)
-        assert f"Missing {late} : not moved" in self._page()
+        self.until(lambda: f"Missing {late} : not moved" in self._page(), "the page to miss only the third")
         assert self._predict("nevus")["model"]["version"] == served
         self._restart(late)
         self.check()
