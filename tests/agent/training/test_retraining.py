@@ -252,10 +252,11 @@ def test_history_is_incomplete_after_training_by_older_agent(receiver, make_hosp
     assert not TrainingHistory.read(north.state).whole
 
 
-def test_repeating_lost_retraining_is_exempt_from_daily_limit(tmp_path, monkeypatch):
+@pytest.mark.parametrize(("sent_today", "expected"), [(3, ["small-1"]), (4, [])])
+def test_repeating_lost_retraining_may_exceed_daily_limit_by_one(tmp_path, monkeypatch, sent_today, expected):
     state = StateFolder(tmp_path)
     trained = []
-    for number, start in enumerate(("small-1", "small-2", "small-3", "small-5")):
+    for number, start in enumerate(("small-1", "small-2", "small-3", "small-5")[:sent_today]):
         with state.ledger.sending("vector", to="site", sha256=str(number) * 64, version=start):
             pass
     agent = Agent(make_agent_settings(tmp_path), None, Metrics())
@@ -268,4 +269,4 @@ def test_repeating_lost_retraining_is_exempt_from_daily_limit(tmp_path, monkeypa
     for start in ("small-1", "small-1+2", "small-4", ""):
         request = RetrainingRequest.from_message(Network(version=start, generation=1))
         retrain(agent, TrainingInputs(None, None, None), request, VectorInfo(), MagicMock())
-    assert trained == ["small-1"]
+    assert trained == expected
