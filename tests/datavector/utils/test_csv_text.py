@@ -17,13 +17,10 @@ def test_predictions_have_a_byte_order_mark_only_with_non_ascii_text(tmp_path, p
     assert (tmp_path / "table.csv").read_bytes().startswith(codecs.BOM_UTF8) == has_mark
 
 
-@pytest.mark.parametrize("strict", [False, True])
-def test_written_manifest_has_no_formula_and_reads_back(tmp_path, strict):
+def test_written_manifest_has_no_formula_and_reads_back(tmp_path):
     (tmp_path / "1.png").touch()
     records = [ImageRecord(tmp_path / "1.png", ("+ve",), group="=1+1")]
     write_csv_report(tmp_path / "table.csv", CheckResult((), None, None, records), tmp_path)
     assert b", +ve, =1+1," in (tmp_path / "table.csv").read_bytes()
-    (record,) = ImageDataset.read(
-        tmp_path / "table.csv", ManifestOptions(classes=Classes(["+ve", "-ve"]), strict=strict)
-    )
+    (record,) = ImageDataset.read(tmp_path / "table.csv", ManifestOptions(classes=Classes(["+ve", "-ve"])))
     assert (record.label, record.group) == ("+ve", "=1+1")

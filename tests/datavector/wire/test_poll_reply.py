@@ -7,7 +7,6 @@ from datavector.wire.poll_reply import PollReply, RetrainingRequest
 from datavector.wire.v1.exchange_pb2 import (
     BlockDetector,
     FileInfo,
-    Frame,
     Needed,
     Network,
     NextUpdate,
@@ -23,20 +22,18 @@ def test_every_field_is_translated():
         base_digest="sha256:base",
         weights=FileInfo(name="release"),
         poll_seconds=60,
-        directions=b"projection",
+        generation=1,
         revoked=["skin-0"],
         network=Network(version="skin-1", weights=FileInfo(name="start"), generation=2, last_sequence=3),
         withdrawn=Withdrawn(vectors=[SentVector(base_digest="sha256:base", sha256="vector")]),
         needed=Needed(vectors=[SentVector(base_digest="sha256:base", sha256="served")]),
         anew=Network(last_sequence=4),  # `network` takes precedence
-        frame=Frame(length=5.0),
         familiar=b"older",
         block_detector=BlockDetector(detector=b"detector", block=4),
         alone=True,
         awaits_withdrawals=True,
         notices=[Notice(subject="skin-1")],
         evaluated=["skin-1"],
-        provisional=True,
         untrained=["nevus"],
         next_update=NextUpdate(number=2),
     )
@@ -45,16 +42,14 @@ def test_every_field_is_translated():
         version="skin-2",
         base_digest="sha256:base",
         weights=FileInfo(name="release"),
-        projection=b"projection",
+        generation=1,
         ood_detector=b"detector",
         ood_block=4,
-        clipping_frame=Frame(length=5.0),
         retraining=RetrainingRequest("skin-1", FileInfo(name="start"), generation=2, last_sequence=3),
         awaits_cohort=True,
         awaits_withdrawals=True,
         notices=(Notice(subject="skin-1"),),
         evaluated=frozenset({"skin-1"}),
-        is_provisional=True,
         untrained=frozenset({"nevus"}),
         next_update=NextUpdate(number=2),
         revoked=("skin-0",),
@@ -69,12 +64,10 @@ def test_absent_messages_become_none():
     assert poll.retraining is None
     assert poll.withdrawn_vectors is None
     assert poll.needed_vectors is None
-    assert poll.clipping_frame is None
 
 
 def test_empty_messages_do_not_become_none():
-    poll = PollReply.from_message(PollResponse(anew=Network(), withdrawn=Withdrawn(), needed=Needed(), frame=Frame()))
+    poll = PollReply.from_message(PollResponse(anew=Network(), withdrawn=Withdrawn(), needed=Needed()))
     assert poll.retraining == RetrainingRequest("", FileInfo(), generation=0, last_sequence=0)
     assert poll.withdrawn_vectors == frozenset()
     assert poll.needed_vectors == frozenset()
-    assert poll.clipping_frame == Frame()

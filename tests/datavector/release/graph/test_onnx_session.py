@@ -417,7 +417,7 @@ def test_gpu_that_was_too_full_for_the_probes_must_still_prove_itself(
 @pytest.mark.parametrize("stage", ["provider", "inference", "values", "arena"])
 @pytest.mark.parametrize("caller", ["load_release", "predict", "personalisation"])
 def test_no_fallback_is_silent(gpu, tiny_release, base, image, caplog, caller, stage):
-    ensemble = Ensemble(tiny_release, base, vector=None, block=0)
+    ensemble = Ensemble(tiny_release, base, own_weights=None, block=0)
     pixels = np.zeros((1, 3, base.input.size, base.input.size), np.uint8)
     compute = {
         "load_release": lambda: load_release(tiny_release, unsigned=True).classify(image),
