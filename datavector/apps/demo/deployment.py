@@ -70,7 +70,7 @@ class LocalDeployment:
             self.address = _wait_for_address(process, log)
             yield folder / "store"
 
-    def write_agent(self, hospital: str, data: Path, training: Mapping[str, Any], about: Mapping[str, str]) -> None:
+    def write_agent(self, hospital: str, data: Path, settings: Mapping[str, Any], about: Mapping[str, str]) -> None:
         """Write a hospital's agent.toml, and the about.toml that describes its images."""
         folder = self.folder / hospital
         write_toml(folder / "about.toml", about)
@@ -83,7 +83,7 @@ class LocalDeployment:
                 "datasheet": folder / "about.toml",
                 "tls": self.tls(hospital),
                 "data": {"path": data},
-                "training": training,
+                **settings,
             },
         )
 

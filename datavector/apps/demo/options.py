@@ -14,6 +14,7 @@ from datavector.apps.demo.sources import DemoImages, divide_manifest
 from datavector.artifacts.base_model import PixelType
 from datavector.data import ManifestOptions
 from datavector.errors import UsageError
+from datavector.merge.registry import get_method
 from datavector.training.settings import DeviceName
 from datavector.utils.extras import install_remedy
 
@@ -55,6 +56,11 @@ class DemoOptions:
     withdrawal: bool = False
     device: DeviceName = "auto"
     table: Mapping[str, Any] = field(default_factory=dict)
+
+    @property
+    def noise(self) -> float | None:
+        """The noise on vectors: 0 for a merge method that would amplify it, and otherwise None, the default."""
+        return None if self.method == "auto" or get_method(self.method).tolerates_noise else 0.0
 
 
 def validate(options: DemoOptions) -> DemoImages | None:

@@ -46,6 +46,7 @@ def create_base_model(options: DemoOptions, images: DemoImages) -> BaseModelFold
             classes=folder / "classes.txt",
             images=manifest,
             epochs=options.epochs,
+            noise=options.noise,
             seed=options.seed,
             device=options.device,
             values=options.values,

@@ -126,12 +126,14 @@ class Consortium:
         """Configure the hospitals' agents, and run each once: it fine-tunes the base model and uploads its vector."""
         options = self.options
         hospitals = [*images.hospitals]
-        training = {"seed": options.seed, "device": options.device}
+        settings: dict[str, object] = {"training": {"seed": options.seed, "device": options.device}}
+        if options.noise is not None:
+            settings["privacy"] = {"min_noise": options.noise}
         about = ABOUT_SYNTHETIC_IMAGES if options.data is None else {}
         for hospital in hospitals:
             manifest = self.deployment.folder / hospital / "manifest.csv"
             write_manifest(manifest, images.hospitals[hospital], folder=options.output)
-            self.deployment.write_agent(hospital, manifest, training, about)
+            self.deployment.write_agent(hospital, manifest, settings, about)
             if options.data is None:
                 self.deployment.fix_noise(hospital, options.seed)
         self._connect(hospitals)

@@ -65,6 +65,11 @@ def test_hospital_names_are_normalized_for_certificates_and_reported(tmp_path: P
     assert "north" not in note
 
 
+@pytest.mark.parametrize(("method", "noise"), [("auto", None), ("mean", None), ("sum", 0), ("ties", 0)])
+def test_method_that_amplifies_noise_gets_a_base_model_without(method, noise):
+    assert DemoOptions.noise.fget(SimpleNamespace(method=method)) == noise
+
+
 @pytest.mark.parametrize("withdrawal", [False, True])
 @pytest.mark.parametrize("method", ["auto", *method_names()])
 def test_demo_policy_is_valid_with_every_merge_method(method: str, withdrawal: bool):
