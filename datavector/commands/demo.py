@@ -40,9 +40,7 @@ def demo(
         str, typer.Option(help="Pretrained network, as in `datavector base create`. Default: dinov2_small.")
     ] = "",
     weights: Annotated[str, typer.Option(help="Its weights, as in `datavector base create`.")] = "",
-    method: Annotated[
-        str, typer.Option(help="Merge method; auto is the base model's. Those like sum get no noise.")
-    ] = "auto",
+    method: Annotated[str, typer.Option(help="Merge method; auto is the base model's. With sum, no noise.")] = "auto",
     withdrawal: Annotated[
         bool, typer.Option("--withdrawal", help="Also show a hospital withdrawing its data vector.")
     ] = False,
