@@ -189,7 +189,7 @@ class VirtualAgent(ABC):
             return
         self.wake_at = utc_now() + timedelta(seconds=seconds)
         # A retry counts the seconds that the loop has slept, so no poll is skipped while one is pending.
-        is_idle = seconds == self._loop._poll_seconds and not self._loop._retries
+        is_idle = not self.period and seconds == self._loop._poll_seconds and not self._loop._retries
         self._idle_since = utc_now() if is_idle else None
         self._paused.release()
         self._resumed.acquire()
