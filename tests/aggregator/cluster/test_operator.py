@@ -71,7 +71,7 @@ def test_evaluations_are_recorded_and_the_release_is_signed_again(
     north = f"datavectors/{space.items('datavectors')[0]['metadata']['name']}"
     space.patch(north, {"spec": {"consent": "Withdrawn"}})
     space.until_condition(north, "Erased", why=operator.tail)
-    assert set(space.get(f"modelversions/{first}")["status"]["evaluation"]["hospitals"]) == {"south"}
+    space.until(lambda: set(space.get(path)["status"]["evaluation"]["hospitals"]) == {"south"}, why=operator.tail)
 
 
 def test_retrained_vector_builds_next_generation_and_is_erased_when_its_start_is_revoked(
