@@ -310,10 +310,11 @@ class Reconciler:
                     logger.info(LogFields({**call, "outcome": "done", "by": "the object's consent"}))
 
     def _publish_before_erasure(self, snapshot: Snapshot, plan: Mapping[str, list[Action]]) -> None:
-        """Rewrite the view's versions if the plan erases one that the view still shows as Ready.
+        """Rewrite the view's versions and the symlinks, if the plan erases a version that the view shows as Ready.
 
         A receiver in another process would otherwise find no files for its newest version until the round ends, and
-        tell hospitals that there is no new release. The rest of the view waits for the policies' new status.
+        tell hospitals that there is no new release. A server would find its symlink dangling, and serve nothing.
+        The rest of the view waits for the policies' new status.
         """
         erased = {action.version for actions in plan.values() for action in actions if isinstance(action, EraseVersion)}
         if not erased:
@@ -325,6 +326,7 @@ class Reconciler:
         versions = {version.name: version for version in (*view.versions, *snapshot.versions)}
         with suppress(DataVectorError, OSError):  # a full disk must not prevent an erasure; `publish` reports it
             self._write_view(view.model_copy(update={"versions": tuple(versions.values())}))
+            publish_releases(snapshot.versions, self.store, snapshot.hold)
 
     def _execute_scope(self, scope: str, actions: list[Action], errors: ErrorsByScope) -> None:
         """Execute the actions of one scope, up to the first error."""

@@ -9,6 +9,7 @@
 import os
 
 import pytest
+import torch
 
 from agent.participant import loop, personalisation
 from agent.releases.personalised_folder import PersonalisedFolder
@@ -19,11 +20,13 @@ from agent.withdrawal import rejoin
 from aggregator.receiver.service import _describe_files
 from datavector.backbones.factory import build_model
 from datavector.errors import NotReady
+from datavector.head.shared import fit_shared_head
 from datavector.release import LABELS_FILE
 from datavector.release.checksums import hash_files, read_checksums
 from datavector.release.personalised import is_personalised
 from datavector.release.signature import Signers, read_signature, write_signature
 from datavector.release.write import write_release
+from datavector.training.inference import run_inference
 from datavector.utils.fs import claim_folder
 from datavector.wire.v1.exchange_pb2 import DescribeReleaseReply
 from tests.agent.histories import test_agent_histories
@@ -31,6 +34,7 @@ from tests.agent.histories.scripted_receiver import ScriptedReceiver
 from tests.agent.histories.test_agent_histories import MODES, History, serving  # noqa: F401
 from tests.agent.histories.witness import wrap
 from tests.datavector.release.samples import lineage
+from tests.datavector.training.dinov2 import small_base
 from tests.files.graph_cache import write_graph_cached
 
 
@@ -156,8 +160,18 @@ class PersonalisedHistory(History):
         return is_up_to_date and super()._has_contributed_to(version)
 
 
+def base_with_fitted_head(folder, classes, size):
+    """A random head may be worse than chance, and the agent would reject every release."""
+    base = small_base(folder.with_name("random"), classes, size)
+    colours = torch.tensor([(colour, 200 * (colour % 2), 90) for colour in range(0, 99, 3)], dtype=torch.uint8)
+    features = run_inference(build_model(base), base, colours[:, :, None, None].repeat(1, 1, size, size)).features
+    head = fit_shared_head(base.classes, features.numpy(), (colours[:, 0] % 2).long().numpy(), (), 0)
+    return base.with_weights(folder, head.tensors(base))
+
+
 @pytest.fixture(autouse=True)
 def releasing_receiver(monkeypatch):
+    monkeypatch.setattr(test_agent_histories, "small_base", base_with_fitted_head)
     monkeypatch.setattr(test_agent_histories, "ScriptedReceiver", ReleasingReceiver)
 
 

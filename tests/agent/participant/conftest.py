@@ -184,6 +184,12 @@ def north(consenting, receiver, trainings):
 
 
 @pytest.fixture
+def without_retraining(receiver):
+    """Before `north`, this has it asked for an evaluation instead."""
+    skip_retraining(receiver)
+
+
+@pytest.fixture
 def take_turns(receiver):
     def run(*hospitals, rounds=3):
         for _ in range(rounds):

@@ -742,10 +742,10 @@ def test_results_stay_in_the_replay_until_it_is_confirmed(evaluator):
     assert evaluator.agent.client.replay_withdrawals().results == requests(evaluator)[0].results
 
 
-def test_retraining_that_is_asked_for_again_gives_another_vector(north, receiver):
+def test_retraining_that_is_asked_for_again_gives_another_vector(without_retraining, north):
     north.run(2)
     phase = north._loop._participant.phase
-    request = RetrainingRequest.from_message(Network(last_sequence=2))
+    request = RetrainingRequest.from_message(Network(last_sequence=1))
     guard = ConsentGuard(north.agent.settings, phase.inputs.base, north.agent.stop)
     retrain(north.agent, phase.inputs, request, phase.vector, guard)
     erase(north, exclude(north, "test"), days=0)

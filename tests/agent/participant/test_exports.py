@@ -28,7 +28,7 @@ def claims_independence(hospital) -> bool:
 
 @pytest.mark.parametrize(("share", "is_independent"), [(0.15, True), (0.9, False)])
 def test_transcoded_images_with_new_pseudonyms_end_the_claim_of_independence(
-    north, trainings, caplog, share, is_independent
+    without_retraining, north, trainings, caplog, share, is_independent
 ):
     for file in trainings[0][: int(share * len(trainings[0]))]:
         Image.open(file).save(file.with_stem(f"new{file.stem}"), compress_level=0)
@@ -38,7 +38,7 @@ def test_transcoded_images_with_new_pseudonyms_end_the_claim_of_independence(
     assert (claims_independence(north), UNRECOGNISED_IMAGES not in caplog.text) == (is_independent, is_independent)
 
 
-def test_image_leaves_the_test_split_if_its_patient_turns_out_to_be_trained_on(north, trainings):
+def test_image_leaves_the_test_split_if_its_patient_turns_out_to_be_trained_on(without_retraining, north, trainings):
     before = splits(north)
     tested = min({*north.files} - {*trainings[0]})
     north.patients[tested.read_bytes()] = north.patients[trainings[0][0].read_bytes()]

@@ -195,11 +195,12 @@ def test_poll_during_erasure_of_a_superseded_version_offers_its_successor(
     def erase_and_poll(name: str) -> None:
         erase_version(name)
         offered.append(hospital("west").client.poll().version)
+        offered.append((receiver.store.root / "releases" / "small").resolve().name)  # what a server follows
 
     monkeypatch.setattr(receiver.store, "erase_version", erase_and_poll)
     second_version = receiver.release()
     assert second_version.name != first_version.name
-    assert offered == [second_version.name]
+    assert offered == [second_version.name] * 2
 
 
 def test_poll_is_repeated_if_its_version_is_erased_before_the_reply(
