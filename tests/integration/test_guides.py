@@ -137,9 +137,9 @@ def test_reduced_recipe_for_the_public_data_set_ends_with_a_verdict(reader):
     manifest.write_text("\n".join(row for row in rows if row not in surplus))
     guide = section(page("docs/simulation.md"), "Public data sets")
     (command,) = re.findall(r"(?m)^datavector simulate .+", guide)
-    (reduced_recipe,) = re.findall(r"`--size (.+?)`", guide)
+    (reduced_recipe,) = re.findall(r"`(--rows .+?)`", guide)
 
-    printed = reader.type(command.replace("--size 126", f"{TINY} {reduced_recipe}"))
+    printed = reader.type(command.replace("--size 70", f"{TINY} 42 {reduced_recipe}"))
 
     expected = (
         "800 test images of 400 patients. In %, with 95% confidence intervals:",
