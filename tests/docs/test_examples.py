@@ -53,7 +53,7 @@ def test_simulation_and_prediction(tmp_path, monkeypatch, capsys):
     register_tiny_dinov2(monkeypatch)
     monkeypatch.setattr("datavector.base_creation.create_and_warm_start.write_graph", write_graph_cached)
     simulate = datavector.simulate
-    quick = partial(simulate, architecture=ARCHITECTURE, weights="random", size=42, epochs=2)
+    quick = partial(simulate, architecture=ARCHITECTURE, weights="random", size=42, epochs=8, learning_rate=1e-3)
     monkeypatch.setattr(datavector, "simulate", quick)
     for seed, name in enumerate(("north", "south")):
         draw_images(tmp_path / name, seed=seed, images=20)

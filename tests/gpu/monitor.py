@@ -18,7 +18,8 @@ TRAINING_MODULES = (
     "datavector.base_creation.create_and_warm_start",
     "datavector.base_creation.warm_start",
 )
-CPU_ONLY_FUNCTIONS = ("compute_probe_features", "write_graph", "TimmClassifier.__init__")  # They describe a network.
+# They describe a network, which must not depend on the hardware.
+CPU_ONLY_FUNCTIONS = ("compute_probe_features", "measure_noise_level", "write_graph", "TimmClassifier.__init__")
 OUT_OF_MEMORY = "CUDA out of memory. Tried to allocate 20.00 MiB. GPU 0 has a total capacity of 14.58 GiB"
 
 

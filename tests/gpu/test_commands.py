@@ -63,7 +63,7 @@ def simulate(images, *options):
 def test_simulate_on_gpu_produces_all_result_rows_and_release(run, hardware, images, tmp_path):
     output = run(hardware.name, *simulate(images, "--set", f"training.precision={hardware.precision}"))
     assert gpu_dtypes(output) == {str(hardware.dtype), "torch.float32"}
-    assert len(json.loads((tmp_path / "simulation/results.json").read_bytes())["rows"]) == 11
+    assert len(json.loads((tmp_path / "simulation/results.json").read_bytes())["rows"]) == 8
     assert (tmp_path / "simulation/release/1/model.onnx").is_file()
 
 
@@ -89,7 +89,7 @@ def test_base_create_fits_the_head_on_gpu(run, hardware, images, tmp_path):
 
 
 def demo(images):
-    return ("demo", "--data", images, "--architecture", ARCHITECTURE, "--images", "24", "--epochs", "1")
+    return ("demo", "--data", images, *TINY[:4], "--images", "24", "--epochs", "1")
 
 
 def test_demo_on_gpu_produces_release(run, hardware, images, tmp_path):
