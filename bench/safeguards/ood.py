@@ -75,7 +75,7 @@ class Embedder:
 def main() -> None:
     parser = create_simulation_parser(__doc__)
     parser.add_argument("--foreign", type=Path, nargs="+", required=True, help="other data sets' folders")
-    parser.add_argument("--own", type=Path, help="another data set of the simulation's kind, to use instead")
+    parser.add_argument("--same-kind", type=Path, help="another data set of the simulation's kind, to use instead")
     parser.add_argument("--size", type=int, default=126)
     parser.add_argument("--leak", action="store_true")
     arguments = parser.parse_args()
@@ -88,7 +88,7 @@ def main() -> None:
         )
         embedder = Embedder(base, weights)
     train, test = (
-        embedder.embed_split(arguments.own or arguments.data, split, MAX_IMAGES) for split in ("train", "test")
+        embedder.embed_split(arguments.same_kind or arguments.data, split, MAX_IMAGES) for split in ("train", "test")
     )
     foreign = [embedder.embed_split(data, "test", FOREIGN_IMAGES, by_hospital=False)[""] for data in arguments.foreign]
     synthetic = embedder.embed(torch.from_numpy(draw_foreign_images(base.input)).permute(0, 3, 1, 2))
