@@ -84,7 +84,11 @@ def main() -> None:
     weights = merged_weights(federation, federation.last_generation)
     with tempfile.TemporaryDirectory() as folder:
         base = create_base(
-            Path(folder), architecture=trained.architecture, classes=trained.classes, size=arguments.size
+            Path(folder),
+            architecture=trained.architecture,
+            weights=None if trained.pretrained else "random",
+            classes=trained.classes,
+            size=arguments.size,
         )
         embedder = Embedder(base, weights)
     train, test = (
