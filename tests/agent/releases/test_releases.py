@@ -71,7 +71,10 @@ def settings_for(authority: Path, tmp_path: Path) -> Iterator[Callable[[str], Ag
 def aggregator(start_receiver: Callable[..., Serving], small_base: BaseModelFolder) -> Serving:
     """An aggregator that merges after every upload."""
     receiver = start_receiver(small_base)
-    receiver.registry.set_policies([policy_for_base(small_base, trigger={"together": 1, "quietPeriodSeconds": 0})])
+    trigger = {"together": 1, "quietPeriodSeconds": 0}
+    receiver.registry.set_policies(
+        [policy_for_base(small_base, trigger=trigger, generations={"most": 0, "waitSeconds": 0})]
+    )
     receiver.publish()
     return receiver
 
