@@ -39,7 +39,7 @@ def test_check_reports_cases_in_summary_page_and_manifest(pacs_export, tmp_path,
     page = tmp_path / "check.html"
     manifest = tmp_path / "cases.csv"
     base = tmp_path / "base"
-    create_base(base, architecture="mobilenet_v3_small", classes=Classes("ab", max_images=8), size=32)
+    create_base(base, architecture="mobilenet_v3_small", weights="random", classes=Classes("ab", max_images=8), size=32)
     data = Data(path=pacs_export, validation=0.3)
     result = run_check(data, TrainSettings(device="cpu"), base=base, page=page, table=manifest)
     output = capsys.readouterr().out

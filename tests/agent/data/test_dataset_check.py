@@ -261,7 +261,9 @@ def test_multilabel_base_model_implies_multilabel_manifest(tmp_path, capsys):
     path = tmp_path / "train.csv"
     classes = multilabel_classes(("effusion", "nodule"))
     path.write_text("Image Index,Patient ID,Finding Labels\n" + "".join(lines))
-    template = create_base(tmp_path / "one", architecture="mobilenet_v3_small", classes=classes, size=32)
+    template = create_base(
+        tmp_path / "one", architecture="mobilenet_v3_small", weights="random", classes=classes, size=32
+    )
     with template.open() as file:
         tensors = {spec.name: file.read(spec.name) for spec in template.layout.tensors}
     metadata = {name: getattr(template, name) for name in ("name", "architecture", "input", "head_seed", "pretrained")}
