@@ -127,12 +127,11 @@ class Kubelet:
 
     def _observe(self, pod: Object) -> None:
         container = self._containers.get(pod["metadata"]["uid"])
-        if pod["status"].get("phase") in ("Succeeded", "Failed"):
-            return
-        if container is None:
+        has_ended = pod["status"].get("phase") in ("Succeeded", "Failed")
+        if has_ended or container is None:
             if "deletionTimestamp" in pod["metadata"]:
                 self._remove(pod)
-            else:
+            elif not has_ended:
                 self._start(pod)
         elif (code := container.exit_code) is not None:
             self._report_exit(pod, container, code)
@@ -176,8 +175,6 @@ class Kubelet:
         lost = container.uid in self._lost
         phase = "Failed" if code or lost else "Succeeded"
         self._report(pod, phase, {"terminated": terminated}, ready=False, lost=lost)
-        if "deletionTimestamp" in pod["metadata"]:
-            self._remove(pod)
 
     def _report_waiting(self, pod: Object, reason: str, message: str) -> None:
         if waiting_reason(pod) != reason:
