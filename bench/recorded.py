@@ -174,7 +174,8 @@ def add_models(simulation: Path, predictions: Path, data: Path) -> str:
 
 def recipe_name(base: BaseModelFolder) -> str:
     """Name a base model by its size and training length, and by its network and noise if they are not the default."""
-    name = f"{base.input.size}px-{base.recipe.epochs}-epochs-{base.recipe.min_steps}-steps"
+    name = f"{base.input.size}px-{base.recipe.epochs}-epochs"
+    name += f"-{base.recipe.min_steps}-steps" * bool(base.recipe.min_steps)
     if base.architecture not in DINOV2_CONFIGS:
         name = f"{Path(base.architecture).stem}-{name}"
     return name if base.recipe.noise == default_min_noise(base) else f"{name}-noise-{base.recipe.noise}"

@@ -45,7 +45,7 @@ class UnknownRecipe(ValueError):
 class RecipeOptions(TypedDict, total=False):
     """The fields of `Recipe` that the coordinator chooses. None keeps the default.
 
-    `augmentation` has some fields of `Augmentation`. With `epochs`, the default of `min_steps` is 0.
+    `augmentation` has some fields of `Augmentation`.
     """
 
     epochs: int | None
@@ -108,7 +108,7 @@ class Recipe:
     epochs: int = 12  # more are more accurate, but a release then reveals more about who was a patient
     learning_rate: float = 5e-5
     method: str = "rescaled-mean"
-    min_steps: int = 200
+    min_steps: int = 0  # 200 let an attack recognise a small hospital's patients far better, for little accuracy
     max_learning_rate: float = 1e-4
     layer_decay: float = 0.9
     head_rate_factor: float = 0.0
@@ -165,8 +165,6 @@ class Recipe:
             for name, value in options.items()
             if name in RecipeOptions.__annotations__ and value is not None
         }
-        if "epochs" in chosen:
-            chosen.setdefault("min_steps", 0)
         ranges = asdict(self.augmentation)
         if unknown := sorted(chosen.get("augmentation", {}).keys() - ranges.keys()):
             raise UsageError(f"the augmentation has no {unknown[0]!r}", remedy=f"give one of {', '.join(ranges)}")

@@ -241,12 +241,9 @@ class Federation:
                 if vector.name in outliers
             ]
             vectors = [vector for vector in vectors if vector.name not in outliers]
-        is_short = self.settings.training.epochs or not self.base.recipe.min_steps
         raise NoModel(
             "; ".join((*notes, "fewer than two vectors are left to merge")),
-            remedy="leave out --epochs, which turns off the minimum of steps that small hospitals need"
-            if is_short
-            else "check the hospitals' images with `datavector check`",
+            remedy="check the hospitals' images with `datavector check`",
         )
 
     def _upload(self, name: str, file: Path, previous: Generation | None) -> DataVector:
