@@ -263,24 +263,50 @@ def patient_erase(
     config: ConfigOption = None,
     assignments: SetOption = None,
     other_person: Annotated[
-        bool, typer.Option("--another-person", help="Confirm that a similar ID in the data is another person's.")
+        bool, typer.Option("--another-person", help="A similar spelling of the ID is another person's.")
     ] = False,
     unknown_id: Annotated[
         bool, typer.Option("--accept-unknown-id", help="Go on if the agent cannot tell whether it has seen an ID.")
     ] = False,
+    images: Annotated[
+        list[Path] | None, typer.Option("--image", help="An image of the patient, if the ID does not find it.")
+    ] = None,
+    repeat: Annotated[
+        str, typer.Option(metavar="NAME", help="These are all patients of this erasure, which a restore has lost.")
+    ] = "",
     yes: YesOption = False,
 ) -> None:
-    """Erase patients who are out of the data from merged models: replace the uploads, and then withdraw them."""
-    from agent.patient.erase import OTHER_PERSON, UNKNOWN_ID, Order, erase_patients
+    """Exclude patients for good, and have the uploads that may hold them replaced and withdrawn."""
+    from agent.patient.erase import erase_patients
+    from agent.patient.plan import Order
+    from agent.patient.request import OTHER_PERSON, UNKNOWN_ID
     from agent.patient.show import read_ids
-
-    def is_confirmed(consequences: str) -> bool:
-        typer.echo(consequences)
-        return yes or _ask("Erase?")
 
     options = [OTHER_PERSON] * other_person + [UNKNOWN_ID] * unknown_id
     ids = [patient for argument in patients for patient in read_ids(argument)]
-    erase_patients(_settings(config, parse_settings(assignments)), Order(ids, timedelta(within), options), is_confirmed)
+    order = Order([*dict.fromkeys(ids)], timedelta(within), options, images or (), repeat)
+    erase_patients(_settings(config, parse_settings(assignments)), order, partial(_confirm, "Erase?", yes))
+
+
+@patient_app.command("readmit")
+def patient_readmit(
+    patient: Annotated[str, typer.Argument(metavar="ID", help="The ID as in your data; - reads standard input.")],
+    config: ConfigOption = None,
+    assignments: SetOption = None,
+    yes: YesOption = False,
+) -> None:
+    """Let the agent use an erased patient's images again. Restores no upload, and cancels no withdrawal."""
+    from agent.patient.readmit import readmit_patient
+    from agent.patient.show import read_ids
+
+    settings = _settings(config, parse_settings(assignments))
+    for name in read_ids(patient):
+        readmit_patient(settings, name, partial(_confirm, "Readmit?", yes))
+
+
+def _confirm(question: str, yes: bool, consequences: str) -> bool:
+    typer.echo(consequences)
+    return yes or _ask(question)
 
 
 @app.command(rich_help_panel=HOSPITAL_PANEL)

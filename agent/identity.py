@@ -87,7 +87,7 @@ def record_hospital(state: StateFolder, hospital: str) -> None:
     if not identity.hospital:
         identity.write(state, hospital=hospital)
     elif identity.hospital != hospital:
-        evaluated = frozenset(entry.version for entry in state.ledger.entries() if entry.what == EntryKind.EVALUATION)
+        evaluated = frozenset(state.ledger.evaluated_versions())
         former_vectors = frozenset(state.ledger.vectors(withdrawn=True))
         identity.write(state, hospital=hospital, former_vectors=former_vectors, former_evaluations=evaluated)
 
@@ -98,11 +98,11 @@ def find_unlisted(state: StateFolder, hospital: str, names: Collection[str], bas
     return {vector for vector in sent if vector_name(hospital, *vector) not in names}
 
 
-def has_results_of_former_name(state: StateFolder, hospital: str, versions: Collection[str]) -> bool:
-    """Whether one of these versions was evaluated under another name. No reply of the aggregator shows that."""
+def has_other_name(state: StateFolder, hospital: str, results: Collection[str]) -> bool:
+    """Whether a vector in force, or the results on one of these versions, were sent under another name."""
     identity = Identity.read(state)
     is_renamed = identity.hospital not in ("", hospital)
-    return any(is_renamed or version in identity.former_evaluations for version in versions)
+    return (is_renamed and bool(results or _outstanding(state))) or not identity.former_evaluations.isdisjoint(results)
 
 
 def record_withdrawn(state: StateFolder, hospital: str, names: Collection[str]) -> None:

@@ -84,7 +84,7 @@ def _describe_entry(entry: Entry, state: StateFolder) -> Iterator[str]:
     if entry.what == EntryKind.GUARANTEE:
         yield f"The privacy budget was set to a membership inference AUROC of {(entry.payload or {})['auroc']:g}."
         return
-    if entry.what in (EntryKind.ERASURE, EntryKind.ERASURE_WITHDRAWAL, EntryKind.ERASURE_CONFIRMATION):
+    if entry.what.startswith(EntryKind.ERASURE):
         yield from ["A step of an erasure; this line was not sent:", *_format_payload(entry)]
         return
     if entry.state == "decided":
@@ -138,8 +138,6 @@ def _describe_announcement(info: VectorInfo, base: BaseModelFolder) -> Iterator[
         yield f"It was retrained from {info.start}, for generation {info.generation}."
     if info.top_up_of:
         yield f"It is a top-up, on the same images as the vector with sequence number {info.top_up_of}."
-    if info.erases_through:
-        yield f"It replaces the vectors up to sequence number {info.erases_through}, which an erasure will withdraw."
 
 
 def _describe_vector(entry: Entry, path: Path, base: BaseModelFolder) -> Iterator[str]:

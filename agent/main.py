@@ -10,17 +10,17 @@ from contextlib import suppress
 from functools import partial
 
 from agent.consent.mounts import remember_mounts
-from agent.erasures import expect_next_run, repeat_withdrawals, withdraw_due_erasures
 from agent.migrations import migrate
 from agent.participant import Loop, Participant
 from agent.participant.preparation import check_this_machine, prepare, preview_images
+from agent.patient.request import read_erasures
+from agent.patient.scheduling import keep_deadlines, repeat_withdrawals, unconfirmed_deadline
 from agent.releases.revocation import check_held_models, end_models, held_versions
 from agent.runtime import exit_on_signal, lock_state_folder, open_agent, require_connection
 from agent.settings import AgentSettings
 from agent.state_folder import StateFolder
 from agent.training import preflight
 from agent.training.limits import describe_base_obstacle, lacks_noise
-from agent.transport.erasure_request import read_erasures
 from datavector.errors import DataVectorError, Interrupted, UsageError
 from datavector.utils.console import print_line
 from datavector.utils.log import configure_logging
@@ -52,6 +52,9 @@ def run(settings: AgentSettings, *, once: bool) -> None:
             if not settings.unknown_setting:  # the agent will stop, and the hospital may go back to its earlier version
                 migrate(agent.state)
             loop = Loop(Participant(agent, scans=not once), once=once)
+            agent.metrics.erasure_deadline.set_function(
+                partial(unconfirmed_deadline, StateFolder(settings.state).ledger)
+            )
             if settings.metrics_port:
                 serve_metrics(agent.metrics.registry, settings.metrics_port, is_ready=loop.is_ready)
             with agent.client.single_attempts():
@@ -64,20 +67,18 @@ def run(settings: AgentSettings, *, once: bool) -> None:
         logger.info("%s; %s", stopped.message, stopped.remedy)  # a signal is the normal end of a daemon
     except DataVectorError:
         if not has_started:
-            _check_models_without_starting(settings, once=once)
+            _check_models_without_starting(settings)
         raise
 
 
-def _check_models_without_starting(settings: AgentSettings, *, once: bool) -> None:
-    """An agent that cannot start, as without its GPU, must neither keep a revoked model in use, nor miss a deadline."""
+def _check_models_without_starting(settings: AgentSettings) -> None:
+    """An agent that cannot start, as without its GPU, must still end revoked models, and send erasures."""
     state = StateFolder(settings.state)
     with suppress(DataVectorError, OSError):
         end_models(state)  # a withdrawal needs no valid certificate
         if held_versions(state) or read_erasures(state.ledger):
             with lock_state_folder(state), open_agent(settings) as agent:
-                if once:
-                    agent.next_run_within = expect_next_run(state)
-                withdraw_due_erasures(agent)
+                keep_deadlines(agent)
                 check_held_models(agent)
 
 

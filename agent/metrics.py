@@ -61,6 +61,7 @@ class Metrics:
             "Unix time of the earliest deadline of an erasure that the aggregator has not confirmed; 0 for none.",
             registry=self.registry,
         )
+        self.erasure_deadline.set(float("nan"))  # only the agent knows, and a fetcher must not answer for it
         self.serving_revoked = Gauge(
             "datavector_agent_revoked_release_answering",
             "1 while the managed Triton server may still serve a revoked release.",

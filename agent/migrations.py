@@ -59,7 +59,8 @@ def migrate(state: StateFolder) -> None:
     discard_spooled_work(state.root)  # feature statistics, and vectors of base models that are retired now
     for activations in state.training.glob("frozen-*.bin"):
         activations.unlink()
-    (state.root / "frequencies.json").unlink(missing_ok=True)
+    for name in ("frequencies.json", "runs.json"):
+        (state.root / name).unlink(missing_ok=True)
     # Up to 0.22, a fit that found the release worse than chance gave no model, but rejected nothing. So repeat it.
     with suppress(FileNotFoundError, ValueError, KeyError, TypeError):
         if json.loads(state.last_fit.read_bytes())["reason"]:

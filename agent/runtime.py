@@ -10,7 +10,6 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
-from datetime import timedelta
 from functools import cached_property, partial
 from types import FrameType
 from typing import TYPE_CHECKING, Any
@@ -23,7 +22,6 @@ from agent.settings import AgentSettings
 from agent.state_folder import StateFolder, read_stored
 from agent.transport.client import Client
 from agent.transport.connection import CertificateFiles
-from agent.transport.erasure_request import earliest_deadline
 from agent.transport.http_proxy import find_proxy
 from agent.transport.offline_client import OfflineClient
 from agent.transport.withdrawal_replay import WithdrawalReplay
@@ -68,7 +66,6 @@ class Agent:
         revoked: the downloaded releases that were revoked because a hospital withdrew its data, as last logged.
         withdrawal_replay: schedules the resending of this hospital's own withdrawals.
         checked_images: a hash of the images that last passed the check of the data.
-        next_run_within: with --once, how long it may take until the agent runs again.
     """
 
     settings: AgentSettings
@@ -79,7 +76,6 @@ class Agent:
     withdrawal_replay: WithdrawalReplay = field(default_factory=WithdrawalReplay)
     status: StatusLog = field(default_factory=StatusLog)
     checked_images: int = 0
-    next_run_within: timedelta = timedelta(0)
 
     @cached_property
     def state(self) -> StateFolder:
@@ -134,7 +130,6 @@ def open_agent(
 
     client = connect(settings, patience_seconds=patience_seconds, reading=reading, on_retry=on_retry)
     metrics.certificate_expiry.set_function(client.expiry)
-    metrics.erasure_deadline.set_function(partial(earliest_deadline, StateFolder(settings.state).ledger))
     agent = Agent(settings, client, metrics)
 
     def stop(_number: int, _frame: FrameType | None) -> None:

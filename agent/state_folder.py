@@ -9,11 +9,10 @@ bases/<hex>/            base models
 images/, training/      cache of decoded images; checkpoints, the trained weights and the own model; never sent
 test-part               the fraction of patients that the hospital holds out to evaluate releases
 taught.json             training history: digests of the patients and images that were used in training
-patients.json           keyed digests of the patients of each upload and personalised fit
+patients.json           keyed digests of the patients of each upload and personalised fit, and of erased patients
 roster.json             digests of the images that the agent works with, and their splits: see agent.consent
 files.json              the digests and DICOM headers of the listed files, so that they are not read again
 restarts                how many trainings in a row exclusions have ended
-runs.json               the times of the recent runs with --once, by which an erasure's deadline is kept
 answers.json            which evaluation reports were sent before the last exclusion of an image
 uses-manifest           exists once the images were read through a manifest
 again/<hash>/           one folder per retraining that the aggregator requests: training/, vector, starting weights
@@ -27,7 +26,8 @@ personalised.json       what it was fitted from
 signer.key              signs it
 judged.json             the releases that were judged on the held-out patients: see agent.releases.judgements
 post/                   an air-gapped hospital's pending requests and replies: see agent.transport.offline_spool
-lock                    held by the running agent
+lock, patients.lock     held by the running agent; and by whoever changes patients.json
+reserve                 space for a withdrawal on a full disk: see datavector.utils.disk_reserve
 .datavector-agent       marks the folder as an agent's, and names its format: see agent.migrations
 """
 
@@ -66,7 +66,8 @@ BACKUP_FILES = (
     f".datavector-{AGENT}",  # says whether a restored folder must be migrated
 )
 OWN_MODEL_FILE = "own-{}.safetensors"
-UNCLAIMED_FILES = (*BACKUP_FILES, PERSONALISED_FOLDER)  # may precede the first start; a server may have begun earlier
+# These may precede the first start: a server or a `patient` command may have run earlier.
+UNCLAIMED_FILES = (*BACKUP_FILES, PERSONALISED_FOLDER, "patients.lock")
 
 Stored = TypeVar("Stored", PolicyInfo, VectorInfo)
 
@@ -87,10 +88,10 @@ class StateFolder:
         self.test_split_marker = root / "test-part"
         self.training_history = root / "taught.json"
         self.patients = root / "patients.json"
+        self.patients_lock = root / "patients.lock"
         self.roster = root / "roster.json"
         self.known_files = root / "files.json"
         self.restarts = root / "restarts"
-        self.runs = root / "runs.json"
         self.answers = root / "answers.json"
         self.manifest_marker = root / "uses-manifest"
         self.retrainings = root / "again"

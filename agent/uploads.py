@@ -6,9 +6,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from agent.identity import Identity
+from agent.patient.request import ErasureRequest, read_erasures
 from agent.state_folder import StateFolder
 from agent.transport.disclosure_ledger import Entry, EntryKind
-from agent.transport.erasure_request import ErasureRequest, read_erasures
 from datavector.artifacts.vector import vector_name
 
 
@@ -30,6 +30,11 @@ class Upload:
     withdrawn: str = ""
     confirmed: str = ""
     uses: Sequence[str] = ()
+
+    @property
+    def version(self) -> str:
+        """The version that a report is about; "" for other uploads."""
+        return self.name.removeprefix("of ") if self.kind == "evaluation" else ""
 
 
 def list_uploads(state: StateFolder, hospital: str = "") -> list[Upload]:
@@ -71,7 +76,7 @@ def list_uploads(state: StateFolder, hospital: str = "") -> list[Upload]:
 
 
 def is_listed_by(erasure: ErasureRequest, upload: Upload) -> bool:
-    return (upload.base, upload.sha256) in erasure.vectors or upload.name.removeprefix("of ") in erasure.results
+    return (upload.base, upload.sha256) in erasure.vectors or upload.version in erasure.results
 
 
 def _identify(entry: Entry) -> tuple[str, str]:

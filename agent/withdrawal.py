@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 
-from agent.erasures import confirm_all
 from agent.identity import RENAMING_GUIDE, Identity, SentVector, find_unlisted, record_withdrawn
 from agent.migrations import erase_old_heads
+from agent.patient.scheduling import erasure_messages, follow_account
 from agent.releases.revocation import end_models
 from agent.runtime import connect, open_agent, policy_name
 from agent.settings import AgentSettings
@@ -51,7 +51,7 @@ def withdraw(
     nothing_leaves = f"nothing{scope} leaves from here any more"
     try:
         with open_agent(settings, patience_seconds=WITHDRAW_RETRY_SECONDS) as agent:
-            reply = agent.client.withdraw(base_digest, reason=reason)
+            reply = agent.client.withdraw(base_digest, reason=reason, erasures=erasure_messages(state.ledger))
     except DataVectorError as error:
         first_step = "" if isinstance(error, Interrupted) else f"{error.remedy}; then "
         raise rebuild_error(
@@ -67,9 +67,7 @@ def withdraw(
         if reply.vectors:
             print_line(f"withdrawn: {', '.join(reply.vectors)}; revoked: {', '.join(reply.revoked_versions) or 'none'}")
         raise _other_name_error(state, agent.client.hospital, unlisted)
-    if not base_digest:
-        with suppress(DiskFull):  # the agent confirms them then
-            confirm_all(agent, reply)
+    follow_account(state, agent.client.hospital, reply.account)
     print_line(f"withdrawn: {_describe_uploads(reply) or 'nothing was there'}")
     print_line(f"revoked: {', '.join(reply.revoked_versions) or 'no model contained it'}")
     if reply.revoked_versions:

@@ -10,6 +10,7 @@ from typing import Literal
 
 import pydantic
 
+from agent.patient.request import read_erasures
 from agent.state_folder import StateFolder
 from agent.transport.disclosure_ledger import EntryKind
 from datavector.utils.fs import write_json
@@ -88,6 +89,8 @@ class Answers:
 
     def is_version_closed(self, version: str) -> bool:
         """Whether results on this version were sent before the last exclusion, even if no reply confirmed them."""
+        if any(version in request.results for request in read_erasures(self._state.ledger)):
+            return True
         entries = self._state.ledger.entries()[: self._read().closed_entries]
         reports = (entry for entry in entries if (entry.what, entry.version) == (EntryKind.EVALUATION, version))
         return any("validation" in (entry.payload or ()) for entry in reports)

@@ -1,7 +1,7 @@
 """The consent checks, which ensure that no vector or report is sent if one of its images has been excluded.
 
 An image is *excluded* if it is gone from the hospital's data, or if the settings no longer allow its use, for example
-because its patient objects. If there is a manifest, "gone" means that no row lists the image.
+because its patient objects or is erased. If there is a manifest, "gone" means that no row lists the image.
 
 The agent stores a list of the images that it works with, the *roster*, and checks it against the data:
 
@@ -41,19 +41,18 @@ from agent.consent.review import Review, review_images
 from agent.consent.roster import TRAINING_SPLITS, Roster
 from agent.consent.roster_state import Trained, TrainingBegun
 from agent.consent.samples import Sample, list_records
-from agent.data.patient_record import PatientRecord, Use, record_upload
+from agent.data.patient_record import PatientRecord, Use, editing_record, record_upload
 from agent.data.splits import assign_splits
 from agent.data.training_history import TrainingHistory
 from agent.settings import AgentSettings, Data
 from agent.state_folder import StateFolder
 from agent.transport.client import Client
 from agent.transport.disclosure_ledger import EntryKind
-from agent.transport.erasure_request import read_erasures
 from agent.transport.offline_spool import discard_spooled_work
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.data import ImageDataset, WarningNote, is_image_folder
 from datavector.data.image_identity import short_digest
-from datavector.errors import DataError, DataVectorError, ImagesChanged, Interrupted
+from datavector.errors import DataVectorError, ImagesChanged, Interrupted
 from datavector.training.settings import TrainSettings
 from datavector.utils.console import format_count
 from datavector.utils.fs import atomic_write
@@ -151,8 +150,11 @@ class ConsentGuard:
         def check_and_record(message: Message | None) -> None:
             review = self.check()
             permit.require_valid(review)
-            if message:
-                record_upload(self._state, message, review.remaining)
+            with editing_record(self._state) as record:
+                if record.erasures != review.patients.erasures:
+                    raise WorkOutdated("nothing is sent, as a patient was just erased", remedy="checking again")
+                if message:
+                    record_upload(record, message, review.remaining)
 
         with client.checking(check_and_record):
             yield
@@ -167,9 +169,8 @@ class ConsentGuard:
             vector: the SHA-256 of the hospital's own vector, which the personalisation may also use; "" if no such
                 vector is available.
         """
-        record = PatientRecord.read(self._state)
-        record.add_work(name, permit.images, {"train": Use.TRAINING, "test": Use.TEST}, vector)
-        record.write(self._state)
+        with editing_record(self._state) as record:
+            record.add_work(name, permit.images, {"train": Use.TRAINING, "test": Use.TEST}, vector)
 
     @contextmanager
     def training(self, permit: Permit) -> Iterator[Callable[[], None]]:
@@ -219,7 +220,6 @@ class ConsentGuard:
         self._apply(review, stored)
         if review.read_error:
             raise review.read_error
-        self._require_erased_patients_gone(review)
         return review
 
     def preview(self) -> Review:
@@ -308,6 +308,7 @@ class ConsentGuard:
             read_only=read_only,
             on_batch=self._require_running,
         )
+        review.patients.require_exclusions(state)
         is_withdrawn = (roster.base, roster.vector) in state.ledger.vectors(withdrawn=True)
         has_work_to_lose = settings.training.enabled and roster.base == self._base.digest and not is_withdrawn
         is_suspicious = has_work_to_lose and not self._data.allow_fewer_images and review.loss(review.remaining)
@@ -318,22 +319,6 @@ class ConsentGuard:
             if loss := review.loss(assign_splits(readable, settings, self._base.recipe)):
                 raise loss
         return review
-
-    def _require_erased_patients_gone(self, review: Review) -> None:
-        """Raise DataError if a patient is back in the hospital's data while that patient's erasure is unfinished.
-
-        An erasure is finished once the agent has withdrawn the uploads that used the patient, and has sent a
-        replacement. If the patient reappears after that, the agent assumes new consent.
-        """
-        for request in read_erasures(self._state.ledger):
-            if request.withdrawn and request.replaced:
-                continue
-            if count := PatientRecord.read(self._state).count_images_of({*request.patients}, review.current.records):
-                raise DataError(
-                    f"the data have {format_count(count, 'image')} of a patient of {request} again, so no vector or "
-                    "report is sent",
-                    remedy="exclude the patient again; the erasure's uploads are withdrawn in any case",
-                )
 
     # --- Acting on the result of a check
 
@@ -355,13 +340,10 @@ class ConsentGuard:
         if not (state.manifest_marker.exists() or is_image_folder(self._data.path)):
             with atomic_write(state.manifest_marker) as file:
                 file.write(b"While this file exists, the agent does not read its images without a manifest.\n")
-        patients = PatientRecord.read(state)
-        with review.files.serving_headers():
-            has_changed = patients.add_patients(review.current.records)
-        if not review.read_error:
-            has_changed |= patients.note_exclusions(review.current.records)
-        if has_changed:
-            patients.write(state)
+        with editing_record(state) as patients, review.files.serving_headers():
+            patients.add_patients(review.listed)
+            if not review.read_error:
+                patients.note_absences(review.listed)
         if stored.base and not review.read_error:
             self._save_history(review.history)
         if stored.base and review.roster != stored:
@@ -395,9 +377,10 @@ class ConsentGuard:
         log_warnings(review.current)
         ledger = self._state.ledger
         has_uploads = ledger.active_vectors() or any(entry.what == EntryKind.EVALUATION for entry in ledger.entries())
-        # Warn that earlier uploads were computed from the now excluded images. Skip the warning if a `datavector
-        # patient erase` request is still open, because that request already replaces the earlier uploads.
-        if has_uploads and all(request.replaced for request in read_erasures(ledger)):
+        erased = review.patients.erased_images(review.patients.erasures)
+        if all(erased.intersection(map(review.patients.digest, sample.pixels)) for sample in review.excluded):
+            return
+        if has_uploads:
             logger.warning(EARLIER_UPLOADS)
         if self._state.serves_personalised_model:
             logger.warning(MODEL_IN_USE)
@@ -441,6 +424,7 @@ def may_write_spooled_work(settings: AgentSettings) -> bool:
             sources = [roster.nearest_data]
             if settings.data and _describe(settings.data) != roster.data:
                 sources.append(settings.data)
+            PatientRecord.read(state).require_exclusions(state)
             reviews = (review_images(state, roster, data, base, read_only=True) for data in sources)
             if not any(review.outdates_work or review.read_error for review in reviews):
                 return True

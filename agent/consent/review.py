@@ -26,6 +26,7 @@ from agent.consent.unreadable_files import (
     without_doubtful_stand_ins,
 )
 from agent.data.patient_recognition import Role
+from agent.data.patient_record import PatientRecord
 from agent.data.training_history import TrainingHistory
 from agent.settings import Data
 from agent.state_folder import StateFolder
@@ -89,7 +90,9 @@ class Review:
         roster: the roster without the samples (images or cases) that are now excluded.
         history: which patients earlier trainings have used, under the IDs that the patients have now.
         files: the cached digests and headers of the hospital's files.
-        current: all images that the data list now, and that the settings allow the agent to use.
+        patients: the record by which erased patients were left out.
+        listed: all images that the data list now, and that the settings allow the agent to use.
+        current: those, without erased patients'.
         pairs: each sample that stays on the roster, with its match in `current`, in the roster's order.
         excluded: the samples that were on the roster, but are not in `current`.
         unpaired_count: the number of samples in `current` that are not on the roster.
@@ -100,6 +103,8 @@ class Review:
     roster: Roster
     history: TrainingHistory
     files: KnownFiles
+    patients: PatientRecord
+    listed: Sequence[ImageRecord]
     current: ImageDataset
     pairs: Sequence[Pair]
     excluded: Sequence[Sample]
@@ -110,6 +115,11 @@ class Review:
     def remaining(self) -> ImageDataset:
         """The images that the agent goes on using. They keep their order and splits, with current paths and labels."""
         return without_leaks(replace(self.current, records=[pair.record for pair in self.pairs if pair.record.split]))
+
+    @property
+    def erased(self) -> list[ImageRecord]:
+        admitted = {*self.current.records}
+        return [record for record in self.listed if record not in admitted]
 
     @property
     def copies(self) -> Set[ImageRef]:
@@ -209,12 +219,21 @@ def review_images(
         current = read_index(state, data, base.classes, digest_files=digest_files)
     current = current.identified(base.input, files, on_batch)
     history = migrations.read_history(state, current.records, data.folder)
-    return _compare(roster, history, current, files, data, update)
+    return _compare(roster, history, PatientRecord.read(state), current, files, data, update)
 
 
 def _compare(
-    roster: Roster, history: TrainingHistory, current: ImageDataset, files: KnownFiles, data: Data, update: int
+    roster: Roster,
+    history: TrainingHistory,
+    patients: PatientRecord,
+    listed: ImageDataset,
+    files: KnownFiles,
+    data: Data,
+    update: int,
 ) -> Review:
+    with files.serving_headers():
+        current = patients.without_erased(listed)
+
     # 1. Match each sample of `roster` (the stored list of images in use) to an entry of the current data.
     listings = _list_existing(current, files) if roster.base else []
     roster = roster.model_copy(update=migrations.upgrade_samples(roster.samples, listings, files))
@@ -246,13 +265,31 @@ def _compare(
         current = replace(current, notes=notes)
     has_lost_training_image = any(sample.split in TRAINING_SPLITS for sample in excluded)
     changes = {
+        **_discount_erased(roster, excluded, pairs, patients),
         "state": after_check(roster.state, update, has_lost_training_image=has_lost_training_image),
         "samples": tuple(pair.after for pair in pairs),
         "unknown_files": frozenset(files.unknown.values()),
         "stray_file_count": len(stray_files),
     }
     roster = roster.model_copy(update=changes)
-    return Review(roster, history, files, current, pairs, excluded, len(listings) - len(pairs), read_error)
+    unpaired_count = len(listings) - len(pairs)
+    return Review(
+        roster, history, files, patients, listed.records, current, pairs, excluded, unpaired_count, read_error
+    )
+
+
+def _discount_erased(
+    roster: Roster, excluded: Sequence[Sample], pairs: Sequence[Pair], patients: PatientRecord
+) -> dict[str, object]:
+    """Return the changes by which erased patients do not count as a loss, since a person has confirmed that."""
+    images = patients.erased_images(patients.erasures)
+    missing = [sample for sample in excluded if sample.split == "train"]
+    count = sum(not images.isdisjoint(map(patients.digest, sample.pixels)) for sample in missing)
+    changes: dict[str, object] = {"training_size": roster.training_size - count}
+    if count and count == len(missing):
+        labels = {label for pair in pairs if pair.record.split == "train" for label in pair.record.labels}
+        changes["training_classes"] = tuple(label for label in roster.training_classes if label in labels)
+    return changes
 
 
 def _warn_of_kept_copies(current: ImageDataset, excluded: Sequence[Sample]) -> ImageDataset:

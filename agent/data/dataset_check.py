@@ -12,7 +12,7 @@ from typing import Unpack
 
 from rich.table import Table
 
-from agent.data.splits import all_for_testing, split_for_training
+from agent.data.splits import all_for_testing, identify_without_erased, split_for_training
 from agent.settings import Data
 from agent.state_folder import StateFolder
 from datavector.artifacts.base_model import DEFAULT_INPUT_PIXELS, BaseModelFolder, InputOptions
@@ -78,6 +78,8 @@ def run_check(
     files = KnownFiles.load(state.known_files, read_only=True) if state else KnownFiles()
 
     def split(images: ImageDataset) -> ImageDataset:
+        if state:
+            images = identify_without_erased(images, input_spec, state, files)
         if not trains:
             return all_for_testing(images)
         return split_for_training(images.identified(input_spec, files), data, training.seed, recipe, state)

@@ -1,7 +1,7 @@
-"""Keeps track of whose images were used for each upload, and for each model personalised to this hospital.
+"""Keeps track of whose images were used for each upload and each personalised model, and of who is erased.
 
-`ConsentGuard` writes this to `patients.json` before the upload or the personalisation begins. `datavector patient show`
-reads it. The patients of an upload that the file lacks are unknown.
+`ConsentGuard` writes `patients.json` before an upload or a fit begins, and `patient erase` adds exclusions. The
+patients of an upload that the file lacks are unknown. If it lacks the exclusions of an erasure, no image may be used.
 
 Tests: tests/agent/participant/test_patient_show.py, tests/agent/participant/test_erasure.py.
 """
@@ -12,29 +12,40 @@ import hashlib
 import logging
 import secrets
 from collections import defaultdict
-from collections.abc import Collection, Mapping, Sequence, Set
+from collections.abc import Iterator, Mapping, Sequence, Set
+from contextlib import AbstractContextManager, contextmanager
+from dataclasses import replace
 from enum import StrEnum
 from functools import reduce
 from operator import or_
 from typing import Literal, NamedTuple
 
 from google.protobuf.message import Message
-from pydantic import BaseModel, Field, ValidationError
+from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from agent.data.pseudonyms import Pseudonyms
+from agent.patient.exclusion import Exclusion, Export, Person
+from agent.patient.request import OTHER_PERSON, UNKNOWN_ID, ErasureRequest, read_erasures
 from agent.state_folder import StateFolder
 from agent.transport.disclosure_ledger import timestamp
 from datavector.data import ImageDataset, ImageRecord
 from datavector.data.image_identity import MAX_EXPORTS
 from datavector.data.index.patient_lookup import find_spelling_keys
+from datavector.errors import DataVectorError
 from datavector.release.personalised import release_of
-from datavector.utils.fs import atomic_write
+from datavector.utils.console import format_count
+from datavector.utils.disk_reserve import RESERVE_BYTES, ensure_reserve
+from datavector.utils.fs import atomic_write, locked
 from datavector.wire.names import EvaluationReport
 from datavector.wire.v1.exchange_pb2 import VectorInfo
 
 logger = logging.getLogger(__name__)
 
 DIGEST_BYTES = 8
+
+
+class ErasureForgotten(DataVectorError):
+    """The state folder does not know whom an erasure has excluded."""
 
 
 class Use(StrEnum):
@@ -99,10 +110,14 @@ class PatientRecord(BaseModel):
         ledger_entries: the length of the ledger (the log of uploads) when this file was written. If the ledger is
             shorter now, it has lost entries.
         patients: each patient, by the digest of the ID. The digest of "" stands for all images without an ID.
-        excluded: for each patient who is no longer in the usable data, the time when the agent first noticed that.
+        absent: for each patient who is no longer in the usable data, the time when the agent first noticed that.
+        anchors: an image of each patient, with the ID that it had last. They show when an export has new IDs.
+        erasures: the names of the requests whose patients are in `exclusions`, unless they are readmitted.
         sets: a digest of each distinct set of patients that was used together, such as a training split. Most uploads
             use the same set, so storing each set once keeps the file small.
     """
+
+    model_config = ConfigDict(serialize_by_alias=True)
 
     format: Literal["datavector-patients/1"] = "datavector-patients/1"
     key: str = Field(default_factory=lambda: secrets.token_hex(16), pattern="^[0-9a-f]{32}$")
@@ -111,7 +126,10 @@ class PatientRecord(BaseModel):
     works: list[Work] = []
     sets: list[str] = []
     patients: dict[str, Patient] = {}
-    excluded: dict[str, str] = {}
+    absent: dict[str, str] = Field(default={}, alias="excluded")
+    anchors: dict[str, str] = {}
+    erasures: set[str] = set()
+    exclusions: list[Exclusion] = []
 
     @classmethod
     def read(cls, state: StateFolder) -> PatientRecord:
@@ -124,12 +142,56 @@ class PatientRecord(BaseModel):
             return cls()
         if len(state.ledger.entries()) < record.ledger_entries:
             record.add_gap(Gap.LOST_UPLOADS)
+        if "erasures" not in record.model_fields_set:
+            record._upgrade(read_erasures(state.ledger))
         return record
+
+    def _upgrade(self, requests: Sequence[ErasureRequest]) -> None:
+        """Add what 0.22 did not store. A request is left out if this file seems to have another key than it had."""
+        for image, owners in self.owners().items():
+            if present := [owner for owner in owners if owner not in self.absent]:
+                self.anchors[image] = present[-1]
+        for request in requests:
+            is_unknown = not request.has_uploads or UNKNOWN_ID in request.options
+            if request.patients & self.patients.keys() or (request.patients and is_unknown):
+                self.erasures.add(request.name)
+                for digest in request.patients:
+                    spellings, images, _ = self.patients.get(digest, Patient())
+                    exclusion = Exclusion(erasure=request.name, named={digest}, ids={digest}, images={*images})
+                    exclusion.spellings.update(() if OTHER_PERSON in request.options else spellings)
+                    self.exclusions.append(exclusion)
 
     def write(self, state: StateFolder) -> None:
         self.ledger_entries = len(state.ledger.entries())
         with atomic_write(state.patients, mode=0o600) as file:
             file.write(self.model_dump_json().encode())
+
+    def forgotten(self, requests: Sequence[ErasureRequest]) -> list[ErasureRequest]:
+        return [request for request in requests if request.name not in self.erasures]
+
+    def require_exclusions(self, state: StateFolder) -> None:
+        """Raise ErasureForgotten unless this record has the patients of every erasure."""
+        for request in self.forgotten(read_erasures(state.ledger)):
+            raise ErasureForgotten(
+                f"no image is used, as the agent does not know the patients of {request} of {request.requested[:10]}",
+                remedy=f"restore a newer {state.patients.name}; or look them up in your files, and give all their IDs "
+                f"to `datavector patient erase --repeat {request.name} --within DAYS`",
+            )
+
+    def without_erased(self, images: ImageDataset) -> ImageDataset:
+        """Return all of the hospital's identified images but those of erased patients."""
+        if not self.exclusions:
+            return images
+        export = self.add_patients(images.records)
+        people = {person for exclusion in self.exclusions for person in export.find(exclusion)}
+        erased = {record for person in people for record in person.records}
+        notes = [f"Not used: {format_count(len(erased), images.classes.unit)} of erased patients."] * bool(erased)
+        return replace(
+            images, records=[record for record in images if record not in erased], notes=[*images.notes, *notes]
+        )
+
+    def erased_images(self, erasures: Set[str]) -> set[str]:
+        return set[str]().union(*(exclusion.images for exclusion in self.exclusions if exclusion.erasure in erasures))
 
     def digest(self, text: str) -> str:
         content = text.encode(errors="surrogateescape")
@@ -166,62 +228,54 @@ class PatientRecord(BaseModel):
                 uses[work.name].add(Use.TRAINING)
         return {name: sorted(uses[name]) for name in uses}
 
-    def add_patients(self, records: Sequence[ImageRecord]) -> bool:
-        """Store the patient IDs and pixel digests of `records`, and return whether any of them was new.
-
-        `records` must list all of the hospital's current images. A list of only the new patients would look as if the
-        hospital had changed all its IDs.
-        """
-        images = defaultdict[str, set[str]](set)
+    def add_patients(self, records: Sequence[ImageRecord]) -> Export:
+        """Store the IDs and pixels of all of the hospital's current images, and follow the erased patients in them."""
+        by_name = dict[object, Person]()
         for record in records:
-            if record.group:
-                images[record.group].update(map(self.digest, record.pixels))
-        digests = {name: self.digest(name) for name in images}
-        known = {name: self.patients.get(digest) for name, digest in digests.items()}
-        changed = {name for name, patient in known.items() if not (patient and images[name] <= {*patient.images})}
-        if not changed:
-            return False
-        owners = self.owners()
-        recognised = [(owners[image], digests[name]) for name in images for image in images[name] if image in owners]
-        moved = sorted((earlier[0], now) for earlier, now in recognised if now not in earlier)
-        # `moved` and `kept` hold (earlier ID, current ID) pairs for known images. `Pseudonyms.of` uses the last pair
-        # for each earlier ID. So put `kept` last, or a copy of an image under another ID would look like a changed ID.
-        kept = [(now, now) for earlier, now in recognised if now in earlier]
-        if Pseudonyms.of(moved + kept).are_new or (owners and not any(known.values())):
-            if not self.works:  # nothing was computed under the earlier IDs, so they can be forgotten
+            person = by_name.setdefault(record.group or record.path, Person(record.group and self.digest(record.group)))
+            person.records.append(record)
+            images = zip(record.ids, record.image_refs, strict=True)
+            person.images |= {self.digest(image.pixels): image_ref for image, image_ref in images if image.pixels}
+        named = [person for person in by_name.values() if person.id]
+        new_keys = find_spelling_keys(person.records[0] for person in named if person.id not in self.patients)
+        for person in named:
+            keys = new_keys.get(person.records[0].group)
+            person.spellings = self.patients[person.id].spellings if keys is None else sorted(map(self.digest, keys))
+        export = Export([*by_name.values()])
+        self._follow_ids(named, export)
+        for person in named:
+            patient = self.patients.get(person.id) or Patient(tuple(person.spellings))
+            self.patients[person.id] = patient._replace(images=tuple(sorted({*patient.images, *person.images})))
+        for exclusion in self.exclusions:
+            export.find(exclusion)
+        return export
+
+    def _follow_ids(self, people: Sequence[Person], export: Export) -> None:
+        """Notice if the export has given out IDs anew. Erased patients are then found by their pixels alone."""
+        unique = {image: owners[0].id for image, owners in export.by_image.items() if len(owners) == 1 and owners[0].id}
+        ids = Pseudonyms.of((self.anchors[image], now) for image, now in unique.items() if image in self.anchors)
+        are_all_unknown = people and self.anchors and not any(person.id in self.patients for person in people)
+        if ids.are_new or are_all_unknown:
+            self.anchors.clear()
+            if self.works:
+                self.add_gap(Gap.NEW_IDS)
+            else:  # nothing was computed under the earlier IDs
                 self.patients.clear()
-                return self.add_patients(records)
-            self.add_gap(Gap.NEW_IDS)
-        for name, keys in find_spelling_keys(record for record in records if record.group in changed).items():
-            patient = known[name] or Patient()
-            spellings = sorted({*patient.spellings, *map(self.digest, keys)})
-            all_images = sorted({*patient.images, *images[name]})
-            self.patients[digests[name]] = Patient(tuple(spellings), tuple(all_images), patient.sets)
-        return True
+                self.absent.clear()
+        for exclusion in self.exclusions if ids.are_new else ():
+            if ids.have_most_changed:
+                exclusion.ids, exclusion.spellings = set(), set()
+            else:
+                exclusion.release(export.named({new for old, new in ids.followed.items() if old != new}))
+        self.anchors |= {image: now for image, now in unique.items() if image in self.anchors}
+        chosen = {now: image for image, now in sorted(unique.items())}
+        self.anchors |= {image: now for now, image in chosen.items()}
 
-    def note_exclusions(self, records: Sequence[ImageRecord]) -> bool:
-        """Set `excluded` to the known patients who are missing from `records`, with the time each was first missed.
-
-        `records` must list all of the hospital's current images. Return whether the set of missing patients has
-        changed.
-        """
+    def note_absences(self, records: Sequence[ImageRecord]) -> None:
+        """Note who is missing from `records`, which are all of the hospital's current images."""
+        now = timestamp()
         absent = self.patients.keys() - {self.digest(record.group) for record in records}
-        has_changed = absent != self.excluded.keys()
-        self.excluded = {digest: self.excluded.get(digest) or timestamp() for digest in absent}
-        return has_changed
-
-    def count_images_of(self, digests: Set[str], records: Sequence[ImageRecord], pixels: Collection[str] = ()) -> int:
-        """Count the `records` that belong to certain patients, or that contain a copy of one of their images.
-
-        Args:
-            digests: the digests of these patients' IDs.
-            pixels: the digests of further images that are known to belong to these patients.
-        """
-        images = {image for image, owners in self.owners().items() if image in pixels or not digests.isdisjoint(owners)}
-        return sum(
-            self.digest(record.group) in digests or not images.isdisjoint(map(self.digest, record.pixels))
-            for record in records
-        )
+        self.absent = {digest: self.absent.get(digest) or now for digest in absent}
 
     def add_gap(self, gap: Gap) -> None:
         self.gaps = sorted({*self.gaps, gap})
@@ -252,21 +306,32 @@ class PatientRecord(BaseModel):
             self.works = [*(earlier for earlier in self.works if earlier[:-1] not in repeated), work]
 
 
-def record_upload(state: StateFolder, message: Message, images: ImageDataset) -> None:
-    """Note in `patients.json` which patients of `images` were used to compute `message`. Call this before sending it.
+def locked_record(state: StateFolder) -> AbstractContextManager[None]:
+    """Keep other processes from changing the record, since none may undo an exclusion."""
+    return locked(state.patients_lock)
 
-    `message` is a vector's metadata or an evaluation report.
-    """
-    record = PatientRecord.read(state)
+
+@contextmanager
+def editing_record(state: StateFolder) -> Iterator[PatientRecord]:
+    """Yield the record, and write it if the block changes it."""
+    with locked_record(state):
+        record = PatientRecord.read(state)
+        before = record.model_dump()
+        yield record
+        if record.model_dump() != before:
+            record.write(state)
+            ensure_reserve(state.root, RESERVE_BYTES * (2 + state.patients.stat().st_size // RESERVE_BYTES))
+
+
+def record_upload(record: PatientRecord, message: Message, images: ImageDataset) -> None:
+    """Note which patients of `images` were used for a vector's announcement or an evaluation report."""
     if isinstance(message, VectorInfo):
         record.add_work(message.sha256, images, {"train": Use.TRAINING, "val": Use.TRAINING})
     elif isinstance(message, EvaluationReport) and not message.refusal:
         sha256 = hashlib.sha256(message.SerializeToString(deterministic=True)).hexdigest()
         record.add_work(sha256, images, {"test" if len(images.subset("test")) else "val": Use.TEST})
-    record.write(state)
 
 
 def record_lost_uploads(state: StateFolder) -> None:
-    record = PatientRecord.read(state)
-    record.add_gap(Gap.LOST_UPLOADS)
-    record.write(state)
+    with editing_record(state) as record:
+        record.add_gap(Gap.LOST_UPLOADS)

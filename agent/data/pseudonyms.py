@@ -20,6 +20,7 @@ class Pseudonyms(NamedTuple):
 
     followed: Mapping[str, str]
     are_new: bool
+    have_most_changed: bool
 
     @classmethod
     def of(cls, images: Iterable[tuple[str, str]]) -> Pseudonyms:
@@ -34,7 +35,7 @@ class Pseudonyms(NamedTuple):
         # Whether one patient's old ID now belongs to another patient. That happens, for example, if patients are
         # numbered consecutively and one is removed.
         has_passed_on = not changed.keys().isdisjoint(changed.values())
-        return cls(followed, are_new=have_most_changed or has_passed_on)
+        return cls(followed, have_most_changed or has_passed_on, have_most_changed)
 
     def current(self, patient: str) -> str:
         """Return the current ID of the patient who had the ID `patient` earlier; "" if that cannot be determined."""

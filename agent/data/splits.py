@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 from agent.data.patient_recognition import group_by_patient
+from agent.data.patient_record import PatientRecord
 from agent.data.training_history import EMPTY, TrainingHistory
 from agent.settings import AgentSettings, Data
 from agent.state_folder import StateFolder
@@ -39,12 +40,18 @@ def digest_held_out(records: Sequence[ImageRecord]) -> str:
     return short_digest(*sorted(short_digest(*record.pixels, *record.labels) for record in held_out))
 
 
-def identify_for_history(images: ImageDataset, input: Input, state: StateFolder | None) -> ImageDataset:
-    """Return the images with a hash of their pixels added, by which splitting recognises images of earlier trainings.
+def identify_without_erased(
+    images: ImageDataset, input: Input, state: StateFolder, files: KnownFiles | None = None
+) -> ImageDataset:
+    """Add the digests by which splitting recognises earlier trainings' images, and leave out erased patients.
 
-    Hashes that are cached in `state` are reused, but new ones are not saved.
+    Nothing is saved.
     """
-    return images.identified(input, KnownFiles.load(state.known_files, read_only=True) if state else None)
+    patients = PatientRecord.read(state)
+    patients.require_exclusions(state)
+    return patients.without_erased(
+        images.identified(input, files or KnownFiles.load(state.known_files, read_only=True))
+    )
 
 
 def assign_splits(images: ImageDataset, settings: AgentSettings, recipe: Recipe | None) -> ImageDataset:

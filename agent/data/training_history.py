@@ -125,6 +125,10 @@ class TrainingHistory(BaseModel):
         """
         return {digest.rpartition(USE_SEPARATOR)[2] for digest in self.images}
 
+    def pixels(self) -> set[str]:
+        """Return the digests of all images that were trained on or held out."""
+        return {use.pixels for use in _read_uses(self.images | self.held_out)}
+
     def last_samples(self, records: Iterable[ImageRecord]) -> list[ImageRecord]:
         """Return those of `records` that were already in the hospital's data at its latest training.
 

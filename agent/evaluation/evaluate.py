@@ -18,7 +18,7 @@ from rich.table import Table
 from rich.text import Text
 
 from agent import migrations
-from agent.data.splits import assign_splits, identify_for_history, is_test_split_independent
+from agent.data.splits import assign_splits, identify_without_erased, is_test_split_independent
 from agent.evaluation.baselines import run_baselines
 from agent.evaluation.comparison_tables import MODEL_KEYS, table_paths, write_tables
 from agent.evaluation.model_comparison import Comparison, Counterpart
@@ -88,7 +88,7 @@ def evaluate(
             print_line(f"warning: {note}")
     base = _find_base_model(state, model)
     selected, caveats = _select_images(
-        identify_for_history(dataset, model.input, state), settings, base, use_all=use_all
+        identify_without_erased(dataset, model.input, state), settings, base, use_all=use_all
     )
     if by and not any(record.subgroups for record in selected.records):
         raise UsageError(f"{data.path} has no columns for subgroups", remedy="give a manifest, or leave out --by")

@@ -14,6 +14,7 @@ from types import UnionType
 from typing import NamedTuple
 
 from agent.consent.errors import ConsentUnknown, RosterOutdated, StaleMount, WorkOutdated
+from agent.data.patient_record import ErasureForgotten
 from datavector.errors import (
     AlreadyWithdrawn,
     BaseModelError,
@@ -138,6 +139,7 @@ RULES = (
     #    task                   error                       member      newcomer    --once
     Rule(ANY,                   AlreadyWithdrawn,           STAND_BY,   STAND_BY,   EXIT),
     Rule(ANY,                   Interrupted,                PAUSE,      PAUSE,      PAUSE),  # training.hours have ended
+    Rule(ANY,                   ErasureForgotten,           START_OVER, START_OVER, EXIT),  # it must stay up for `exec`
     Rule(ANY,                   RosterOutdated,             START_OVER, START_OVER, START_OVER),
     Rule(ANY,                   ImagesChanged,              RETRY,      RETRY,      RETRY),  # files are being rewritten
 
@@ -173,7 +175,7 @@ RULES = (
 # The errors in the first row only mean that images were excluded or changed. That is no failure, so the cause is "".
 CAUSES = (
     (WorkOutdated | RosterOutdated | ImagesChanged, ""),
-    (DataError, Cause.IMAGES),
+    (DataError | ErasureForgotten, Cause.IMAGES),
     (DiskError, Cause.DISK),
     (GpuBusy, Cause.GPU),
     (AggregatorError, Cause.AGGREGATOR),

@@ -13,20 +13,21 @@ from __future__ import annotations
 
 import logging
 from contextlib import nullcontext, suppress
+from functools import partial
 
 from agent.consent.erasure import erase_scratch_folders
 from agent.consent.errors import ConsentUnknown, RosterOutdated
 from agent.consent.mounts import restart_renews_mounts
 from agent.consent.restarts import is_starved
 from agent.data.training_history import has_ever_delivered
-from agent.erasures import RETRYABLE_ERRORS, expect_next_run, repeat_withdrawals, withdraw_due_erasures
 from agent.participant.failures import Activity, NotTrained, Reaction, Retry, Task, find_rule
 from agent.participant.phases import Participating, Paused, StandingBy, Starting, Uploading
 from agent.participant.polling import poll_aggregator
 from agent.participant.tasks import Participant
+from agent.patient.request import read_erasures
+from agent.patient.scheduling import RETRYABLE_ERRORS, keep_deadlines, repeat_withdrawals
 from agent.releases.revocation import check_held_models
 from agent.training.retraining import delete_retraining_files
-from agent.transport.erasure_request import open_erasures, unconfirmed_erasures
 from datavector.errors import (
     AlreadyWithdrawn,
     BaseModelError,
@@ -68,15 +69,12 @@ class Loop:
     def run(self) -> None:
         """Run until the agent is stopped. With `once`, return as soon as the work that is due now is done."""
         participant = self._participant
-        if self._once:
-            self._agent.next_run_within = expect_next_run(self._agent.state)
         check_held_models(self._agent)
         # At startup, skip the first poll, so that the preflight checks run first. If a setting is wrong, their error
         # message is more helpful than that of a failed poll.
         polls = self.is_ready()
         while True:
-            # 1. Poll the aggregator. If a patient's data are due to be erased, also withdraw the uploads that were made
-            # from that patient's images.
+            # 1. Poll the aggregator, and send it the erasures that it lacks.
             participant.outcome = "none"
             self._poll_and_erase(polls=polls)
             # 2. Run the tasks that are due.
@@ -109,17 +107,11 @@ class Loop:
             polls = True
 
     def _poll_and_erase(self, *, polls: bool = True) -> None:
-        """Poll the aggregator if `polls` is set, and then process the patients' requests to erase their data.
-
-        The requests are processed even if the poll is skipped or fails, because they have deadlines.
-        """
+        """Poll the aggregator if `polls` is set. Erasures go on even without a reply."""
         self._reply = None
         if polls:
             self._attempt(Task(Activity.POLL, self._poll))
-        self._attempt(Task(Activity.ERASURE, self._erase))
-
-    def _erase(self) -> None:
-        withdraw_due_erasures(self._agent, self._reply.needed_vectors if self._reply else None)
+        self._attempt(Task(Activity.ERASURE, partial(keep_deadlines, self._agent)))
 
     def _poll(self) -> None:
         agent = self._agent
@@ -178,18 +170,15 @@ class Loop:
         """End a run with --once: tell the aggregator what was left undone, and raise the first failed task's error."""
         phase = self._participant.phase
         settings = self._agent.settings
-        # An open erasure request may be waiting for a new vector, which this run may just have uploaded. So the code
-        # below polls once more, and withdraws the old vectors if the aggregator no longer needs them.
-        has_open_erasure = bool(open_erasures(self._agent.state.ledger))
         errors = [retry.error for retry in self._retries.values() if retry.error]
         if self._reply and isinstance(phase, Participating):
             if not (self._retries or (self._reply.version and settings.evaluation.enabled)):
                 logger.info("there is no new release to evaluate")
-            if (self._retries or phase.declined_retraining or has_open_erasure) and not settings.offline_dir:
+            if (self._retries or phase.declined_retraining) and not settings.offline_dir:
                 self._poll_and_erase()
-        for request in unconfirmed_erasures(self._agent.state.ledger):
-            date = f"{request.deadline:%Y-%m-%d %H:%M}Z"
-            logger.warning("%s is not finished, and due by %s: keep running the agent", request, date)
+        for request in read_erasures(self._agent.state.ledger):
+            if request.awaits_aggregator:
+                logger.warning("the aggregator has NOT confirmed %s: run the agent again", request)
         if errors:
             raise errors[0]
 
@@ -297,7 +286,7 @@ class Loop:
         with suppress(DataVectorError, OSError), self._agent.client.single_attempts():
             if has_ever_delivered(self._agent.state):
                 self._poll()
-                self._erase()
+                keep_deadlines(self._agent)
 
     def _replace_withdrawn_model(self) -> None:
         """Install the shared released model, because the hospital's withdrawal has erased its personalised model.

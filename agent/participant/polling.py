@@ -11,6 +11,7 @@ from contextlib import suppress
 from agent.consent.answers import Answers
 from agent.identity import Identity
 from agent.participant.notices import report_notices
+from agent.patient.scheduling import follow_account
 from agent.releases.confirmation import write_confirmation
 from agent.releases.personalised_folder import PersonalisedFolder
 from agent.releases.revocation import act_on_revocations, end_models, versions_for_poll
@@ -58,6 +59,8 @@ def poll_aggregator(
     logger.debug("release to evaluate: %s; revoked: %s", poll.version or "none", ", ".join(poll.revoked) or "none")
     act_on_revocations(agent, poll.revoked)
     ledger = agent.client.ledger
+    # The account comes first: an erasure's withdrawal must not pass for one by the aggregator's team.
+    lacks_erasure = poll.account is not None and not follow_account(agent.state, agent.client.hospital, poll.account)
     if ledger and poll.withdrawn_vectors is not None:  # None means that the aggregator does not report them
         for sha256 in ledger.record_aggregator_withdrawals(poll.withdrawn_vectors):
             logger.warning("the aggregator has withdrawn vector %s of this hospital", sha256[:16])
@@ -67,7 +70,7 @@ def poll_aggregator(
         unconfirmed = set(ledger.vectors(withdrawn=True)) - poll.withdrawn_vectors
         unconfirmed -= Identity.read(agent.state).former_vectors
         has_withdrawn_results = not poll.evaluated.isdisjoint(ledger.withdrawn_results())
-        is_missing = bool(unconfirmed) or has_withdrawn_results
+        is_missing = bool(unconfirmed) or has_withdrawn_results or lacks_erasure
         agent.withdrawal_replay.update(is_missing=is_missing, is_requested=poll.awaits_withdrawals)
     if not is_online:  # the time of the last connection would stop the hospital's servers after a week
         (agent.state.personalised / CONFIRMATION_FILE).unlink(missing_ok=True)

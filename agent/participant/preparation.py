@@ -17,8 +17,8 @@ from agent.consent.changed_settings import describe_changed_settings
 from agent.consent.guard import ConsentGuard, log_warnings
 from agent.consent.mounts import warn_of_network_mount
 from agent.consent.roster_state import TrainingBegun
-from agent.data.patient_record import record_lost_uploads
-from agent.data.training_history import has_ever_delivered, has_foreign_vector
+from agent.data.training_history import has_foreign_vector
+from agent.patient.scheduling import follow_account
 from agent.runtime import Agent, last_policy
 from agent.settings import AgentSettings
 from agent.training import preflight
@@ -90,6 +90,7 @@ def prepare(
     inputs = None
     policy = checks.check_and_get("aggregator", find_policy)
     if policy is not None:
+        follow_account(agent.state, agent.client.hospital, policy.account)
         checks.check("consent", partial(preflight.check_consent, ledger, policy.base_digest))
     if policy is not None and checks.check("disk", partial(preflight.check_disk, settings, policy)):
         write_json(agent.state.policy, _storable_policy(policy))
@@ -106,7 +107,8 @@ def prepare(
 
 def _storable_policy(policy: PolicyInfo) -> dict[str, object]:
     """Convert the policy for `policy.json`, without the fields that soon go out of date."""
-    return {key: value for key, value in MessageToDict(policy).items() if key not in ("nextUpdate", "lastVector")}
+    transient = ("nextUpdate", "lastVector", "account")
+    return {key: value for key, value in MessageToDict(policy).items() if key not in transient}
 
 
 def preview_images(agent: Agent, base: BaseModelFolder, policy: PolicyInfo) -> tuple[TrainingInputs, str]:
@@ -128,14 +130,6 @@ def adopt_images(agent: Agent, base: BaseModelFolder, policy: PolicyInfo, *, sca
     """
     settings = agent.settings
     guard = ConsentGuard(settings, base, agent.stop, policy.next_update.number)
-    state = agent.state
-    # A state folder that was restored from a backup has no record of the uploads made since that backup. So mark its
-    # list of the patients used in uploads as incomplete, if either of these signs suggests a restore:
-    # - The hospital has sent evaluation results but never a vector, and `roster.json`, which backups omit, is missing.
-    # - The aggregator has a vector of this hospital that the folder does not know (`has_foreign_vector`).
-    is_restored_evaluator = not state.roster.exists() and not state.ledger.vectors() and has_ever_delivered(state)
-    if is_restored_evaluator or has_foreign_vector(state, policy):
-        record_lost_uploads(state)
     review = guard.check()
     can_fall_back = can_keep_roster(settings, base, policy, review)
     try:

@@ -1,1 +1,11 @@
-"""The commands on one patient: `answer` finds the facts, and `show` prints them."""
+"""Answers a patient's request for access or erasure.
+
+An erasure has two parts. The *exclusion* keeps the patient's images from this agent for good, whatever an export says.
+The *request* asks the aggregator to withdraw the uploads that may hold the patient, by a deadline.
+
+    erase, readmit, show    the commands
+    answer                  what the data and the records say of an ID: a `finding`, and each `erasure_record`
+    exclusion               finds an erased patient in each export; `agent.data.patient_record` stores it
+    request                 a request, as the ledger has it
+    scheduling              sends the requests, and follows the aggregator's account of them
+"""

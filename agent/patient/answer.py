@@ -1,37 +1,40 @@
 """What the data and the state folder say of a patient. Nothing here writes a file, or contacts the aggregator.
 
+Each answer rests on the `PatientRecord`. A *doubt* is a reason why that may not have all of a patient's uses.
+
 Tests: tests/agent/participant/test_patient_show.py.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence, Set
+from collections.abc import Iterable, Sequence, Set
 from dataclasses import dataclass, replace
 from enum import StrEnum
+from pathlib import Path
 
-from agent.consent.review import review_images
-from agent.consent.roster import TRAINING_SPLITS, Roster
-from agent.consent.roster_state import Untrained
+from agent.consent.roster import Roster
 from agent.data.patient_record import Gap, PatientRecord, Use
 from agent.data.training_history import TrainingHistory, history_digests
-from agent.patient.erasure_record import ErasureRecord
-from agent.runtime import last_policy
+from agent.patient.erasure_record import UNLISTED, ErasureRecord, unlisted_uploads
+from agent.patient.exclusion import Exclusion
+from agent.patient.finding import Finding, Fit, Image
+from agent.patient.listing import ListedImage, Listing
+from agent.patient.request import UNKNOWN_ID, read_erasures
 from agent.settings import AgentSettings
 from agent.state_folder import StateFolder
-from agent.transport.erasure_request import read_erasures
-from agent.uploads import Upload, list_uploads
-from datavector.artifacts.base_model import BaseModelFolder
+from agent.uploads import list_uploads
 from datavector.data import ImageRecord
-from datavector.data.image_identity import KnownFiles
-from datavector.data.index.patient_lookup import NO_FILE, find_other_unit, indexed_forms, list_left_out, spelling_keys
-from datavector.errors import DataVectorError, NotReady
+from datavector.data.image_identity import ANY_INPUT, KnownFiles
+from datavector.data.index.patient_lookup import NO_FILE, indexed_forms, spelling_keys
 from datavector.release.personalised import is_personalised
 
-SPLITS = {"train": "in the training split", "val": "in the validation split", "test": "in the test split"}
+ALL_SETS = -1  # as a mask of `PatientRecord.sets`
 SPELLING_USED = "another spelling of the ID was used"
+MAY_BE_MERGED = "other patients who were used left the data at the same time, and one may have got this ID in between"
+NO_EVIDENCE = "the agent has never seen this ID beside an image, so erase a former ID, or add --image FILE"
 GAPS = {
-    Gap.LOST_UPLOADS: "the state folder was lost or restored, so its records may lack uploads",
+    Gap.LOST_UPLOADS: "the aggregator has had uploads that the state folder lacks, as after a restore",
     Gap.NEW_IDS: "the patients' IDs have changed, as with new pseudonyms",
 }
 
@@ -46,41 +49,12 @@ class Verdict(StrEnum):
 
 
 @dataclass(frozen=True)
-class Image:
-    """An image that the data name now; `file` is "" if it does not exist. The agent may use it if it `is_admitted`."""
-
-    file: str
-    frame: int
-    is_admitted: bool
-    status: str
-
-
-@dataclass(frozen=True)
-class Fit:
-    """A personalised model, with `uses` as in `Upload`. If the fit gave no model, it has the name of its release."""
-
-    name: str
-    time: str
-    is_stored: bool
-    uses: Sequence[str] = ()
-
-
-@dataclass(frozen=True)
-class Finding:
-    """The images of one ID, what any was used for, and the uploads and personalised models that may hold them."""
-
-    images: list[Image]
-    uses: list[str]
-    uploads: list[Upload]
-    personalised_models: list[Fit]
-
-
-@dataclass(frozen=True)
 class Answer:
     """The answer for an ID.
 
     Attributes:
-        is_seen: whether the data or the records have exactly this ID.
+        is_seen: whether the data or the records have exactly this ID beside an image.
+        is_erased: whether an erasure excludes this ID now.
         doubts: why the patient may be in more than is known. With any, the verdict is "used" or "unknown".
         other_spellings: the findings for similar IDs, which may be other people's.
     """
@@ -88,6 +62,7 @@ class Answer:
     id: str
     verdict: Verdict
     is_seen: bool
+    is_erased: bool
     doubts: list[str]
     patient: Finding
     other_spellings: list[Finding]
@@ -95,167 +70,167 @@ class Answer:
 
 
 class PatientLookup:
-    """Reads the data and the records once, and then answers for any number of IDs.
+    """Reads the records once, and then answers for any number of IDs.
+
+    Args:
+        listing: the data, if they have been read already.
 
     Attributes:
-        read_error: why the data cannot be read, if so.
+        record: with the patients whom the data list now.
     """
 
-    def __init__(self, settings: AgentSettings) -> None:
-        state = StateFolder(settings.state)
+    def __init__(self, settings: AgentSettings, listing: Listing | None = None) -> None:
+        self.state = state = StateFolder(settings.state)
         state.require_exists()
-        self._state = state
-        self._erasures = read_erasures(state.ledger)
-        self._admitted: Sequence[ImageRecord] = ()
-        self._removed_pixels = set[str]()  # of the images that the next check will erase from the state folder
-        self.read_error: DataVectorError | None = None
-        # A running agent writes the record first, so it is read last.
-        self._uploads = list_uploads(state)
+        self.listing = listing = listing or Listing.read(settings)
+        self.requests = read_erasures(state.ledger)
+        self.uploads = list_uploads(state)
+        self.record = record = PatientRecord.read(state)  # last, since a running agent writes it first
+        self.export = record.add_patients(listing.records)
+        if not listing.error:
+            record.note_absences(listing.records)
+        self._history = listing.history or TrainingHistory.read(state)
         stored = {folder.name for folder in state.personalised.glob("[!.]*") if is_personalised(folder.name)}
-        self._record = record = PatientRecord.read(state)
         fit_times = dict.fromkeys(stored, "") | {work.name: work.time for work in record.works if work.is_fit}
         self._fits = [Fit(name, time, name in stored) for name, time in fit_times.items()]
-        self._history = TrainingHistory.read(state)
-        self._doubts = list[str]()
-        self._images = defaultdict[str, list[tuple[ImageRecord, bool, str]]](list)  # by the digest of each ID
-        try:
-            self._read_data(settings, state)
-        except DataVectorError as error:
-            self.read_error = error
-            self._doubts.append(f"the data cannot be read, so the patient may have another ID by now: {error}")
+        self._unrecorded = {upload.sha256 for upload in self.uploads} | stored
+        self._unrecorded -= {work.name for work in record.works}
+        self._doubts = [*listing.doubts, *self._find_doubts()]
+        self._trained_earlier = self._history.trained_patients() if self._unrecorded or record.gaps else set()
+        # Once IDs have changed, any upload may hold anyone. So may one with images that have no ID.
+        self._doubtful_sets = ALL_SETS if Gap.NEW_IDS in record.gaps else record.sets_with({record.digest("")})
+
         self._owners = record.owners()
+        self._images = defaultdict[str, list[ListedImage]](list)
+        for image in listing.images:
+            self._images[record.digest(image.record.group)].append(image)
         self._spellings = defaultdict[str, set[str]](set)
         for digest, patient in record.patients.items():
             for key in patient.spellings:
                 self._spellings[key].add(digest)
+        for name, keys in listing.left_out_spellings.items():
+            for key in keys:
+                self._spellings[record.digest(key)].add(record.digest(name))
+        self._exclusions = defaultdict[str, list[Exclusion]](list)
+        for exclusion in record.exclusions:
+            for digest in exclusion.named | exclusion.ids:
+                self._exclusions[digest].append(exclusion)
+        self._departures = self._find_departures()
 
-        self._unrecorded = {upload.sha256 for upload in self._uploads} | stored
-        self._unrecorded -= {work.name for work in record.works}
-        if any(not work.is_fit for work in record.works) and not state.ledger.path.exists():
+    def _find_doubts(self) -> Iterable[str]:
+        record, state = self.record, self.state
+        has_uploaded = any(not work.is_fit for work in record.works)
+        if has_uploaded and not state.ledger.path.exists():
             record.add_gap(Gap.LOST_UPLOADS)
-        self._doubts += [GAPS[gap] for gap in record.gaps]
+        yield from (GAPS[gap] for gap in record.gaps)
+        if has_uploaded and not Roster.read(state).base:
+            yield "the state folder was restored, and the agent has not run since"
         if self._unrecorded:
-            self._doubts.append("the patients of some work were not recorded, or the record is lost")
+            yield "the patients of some work were not recorded, or the record is lost"
         if not self._history.whole:
-            self._doubts.append("the record of earlier trainings is incomplete, or their images cannot be recognised")
-        self._trained_earlier = self._history.trained_patients() if self._unrecorded or record.gaps else set()
-        self._doubtful_sets = -1 if Gap.NEW_IDS in record.gaps else record.sets_with({record.digest("")})
+            yield "the record of earlier trainings is incomplete, or their images cannot be recognised"
         if record.digest("") in record.patients:
-            self._doubts.append("images without a patient ID were used")
+            yield "images without a patient ID were used"
 
-    def _read_data(self, settings: AgentSettings, state: StateFolder) -> None:
-        """Check the data as the agent would now, and add their patients to the record in memory."""
-        data = settings.require_data()
-        roster = Roster.read(state)
-        policy = last_policy(settings)
-        if not (base_digest := roster.base or (policy and policy.base_digest)) or not state.base(base_digest).is_dir():
-            raise NotReady(f"{state.root} has no base model", remedy="give the agent's own --config, or start it")
-        self._base = BaseModelFolder.load_description(state.base(base_digest))
-        review = review_images(state, roster, data, self._base, read_only=True)
-        self._history = review.history
-        self._admitted = review.current.records
-        self._removed_pixels = {self._record.digest(image) for sample in review.excluded for image in sample.pixels}
-        self.read_error = review.read_error
-        splits = {pair.listing.record.image_refs: pair.after.split for pair in review.pairs}
-        has_trained = not isinstance(review.roster.state, Untrained)
-        listed = list[tuple[ImageRecord, bool, str]]()
-        for record in review.current:
-            split = splits.get(record.image_refs)
-            if not record.pixels:
-                status = "left out: it cannot be read"
-            elif split is None:
-                status = "waits: the agent has not begun to work with it"
-            elif not split:
-                status = "left out: its patient was trained on, and so cannot be tested"
-            else:
-                status = SPLITS[split]
-                status += ", and trained on" if has_trained and split in TRAINING_SPLITS else ""
-            listed.append((record, True, status))
-        options = data.manifest_options(self._base.classes)
-        with review.files.serving_headers():
-            used = {path for path, _ in review.current.image_refs}
-            left_out = list_left_out(data.path, options, used, {path for path, _ in review.copies})
-            if unit := find_other_unit(data.path, options, review.current.records):
-                self._doubts.append(f"the IDs stand for {unit}, and a patient may have several")
-            listed += [(record, False, f"left out: {reason}") for record, reason in left_out]
-            self._record.add_patients([record for record, _, _ in listed])
-        for image in listed:
-            self._images[self._record.digest(image[0].group)].append(image)
-
-    @property
-    def key(self) -> str:
-        """The key of the digests."""
-        return self._record.key
+    def _find_departures(self) -> dict[str, int]:
+        """Return, by time, the sets of the patients who then left the data without a trace or an erasure."""
+        departures = defaultdict[str, int](int)
+        for digest, time in self.record.absent.items():
+            patient = self.record.patients[digest]
+            has_trace = digest in self._images or not self.export.by_image.keys().isdisjoint(patient.images)
+            if not (has_trace or digest in self._exclusions):
+                departures[time] |= patient.sets
+        return departures
 
     def digests(self, patient: str) -> set[str]:
         """Return the digests under which the record may have an ID."""
-        return {*map(self._record.digest, indexed_forms(patient))}
+        return {*map(self.record.digest, indexed_forms(patient))}
 
-    def count_admitted(self, patient: str) -> int:
-        """Count the patient's samples that the agent may use now, under any ID."""
+    def exclusions(self, patient: str) -> list[Exclusion]:
+        """Return the exclusions that were made for an ID, or have taken it in."""
         digests = self.digests(patient)
-        pixels = self._find_pixels(digests & self._record.patients.keys())
-        return self._record.count_images_of(digests, self._admitted, pixels)
+        return [*{id(exclusion): exclusion for key in digests for exclusion in self._exclusions.get(key, ())}.values()]
 
     def answer(self, patient: str) -> Answer:
-        record = self._record
-        forms = indexed_forms(patient)
-        exact = record.patients.keys() & map(record.digest, forms)
+        record = self.record
+        digests = self.digests(patient)
+        exclusions = self.exclusions(patient)
         similar = {digest for key in spelling_keys(patient) for digest in self._spellings.get(record.digest(key), ())}
-        finding = self._find(exact)
-        others = [self._find({digest}) for digest in sorted(similar - exact)]
-        was_trained_earlier = not self._trained_earlier.isdisjoint(history_digests(forms))
-        if was_trained_earlier:
+        pixels = self.find_pixels(digests).union(*(exclusion.images for exclusion in exclusions))
+        finding = self.find(digests, pixels)
+        others = [self.find({digest}, self.find_pixels({digest})) for digest in sorted(similar - digests)]
+        if not self._trained_earlier.isdisjoint(history_digests(indexed_forms(patient))):
             finding = replace(finding, uses=sorted({*finding.uses, Use.TRAINING}))
+        is_seen = bool(pixels or finding.uses) or any(image.file for image in finding.images)
         doubts = [*self._doubts]
         if any(other.uses for other in others):
             doubts.append(SPELLING_USED)
+        absent = max(record.absent.get(digest, "") for digest in digests)
+        if not finding.images and self._departures.get(absent, 0) & ~record.sets_with(digests):
+            doubts.append(MAY_BE_MERGED)
         if finding.uses:
             verdict = Verdict.USED
         elif doubts:
             verdict = Verdict.UNKNOWN
         else:
-            verdict = Verdict.NOT_USED if exact else Verdict.NEVER_SEEN
-        excluded = max((record.excluded.get(digest, "") for digest in exact), default="")
-        requests = [request for request in self._erasures if not self.digests(patient).isdisjoint(request.patients)]
+            verdict = Verdict.NOT_USED if is_seen else Verdict.NEVER_SEEN
+
+        names = {exclusion.erasure for exclusion in exclusions}
+        requests = [request for request in self.requests if request.name in names or digests & request.patients]
+        holders = [upload for upload in finding.uploads if upload.uses]
         obstacles = {
-            "the data admit the patient again": bool(requests and self.count_admitted(patient)),
-            "the data cannot be read": bool(self.read_error),
-            "the agent has yet to erase its copies of the images": bool(requests and self._has_copies(exact)),
+            NO_EVIDENCE: not (is_seen or (doubts and any(UNKNOWN_ID in request.options for request in requests))),
+            "the patient is readmitted": not exclusions,
+            UNLISTED: bool(exclusions and unlisted_uploads(holders, self.requests)),
+            "the agent has yet to delete its copies of the images": bool(requests) and self._has_copies(pixels),
         }
-        erasures = [ErasureRecord.of(request, finding, self._state, excluded, obstacles) for request in requests]
-        return Answer(patient, verdict, bool(exact) or was_trained_earlier, doubts, finding, others, erasures)
+        erasures = [ErasureRecord.of(request, finding, self.state, absent, obstacles) for request in requests]
+        is_erased = any(digests & exclusion.ids for exclusion in exclusions)
+        return Answer(patient, verdict, is_seen, is_erased, doubts, finding, others, erasures)
 
-    def _has_copies(self, digests: Set[str]) -> bool:
-        """Whether the state folder may have images of these IDs that the data no longer admit. Blanks do not count."""
-        pixels = self._find_pixels(digests) & self._owners.keys()
-        return bool(self._removed_pixels & pixels if pixels else self._removed_pixels)
+    def _has_copies(self, pixels: Set[str]) -> bool:
+        """Whether the state folder may have one of these images decoded. Without any, each excluded image counts."""
+        if not pixels:
+            return self.listing.has_removals
+        cached = {self.record.digest(image) for image in self.listing.cached_pixels}
+        return not cached.isdisjoint(pixels & self._owners.keys()) and self.state.images.exists()
 
-    def _find_pixels(self, digests: Set[str]) -> set[str]:
+    def find_pixels(self, digests: Set[str]) -> set[str]:
         """Return the digests of all images of these IDs, with those that are left out, which no check has read."""
-        record = self._record
-        pixels = {image for digest in digests for image in record.patients[digest].images}
-        samples = (sample for digest in digests for sample, _, _ in self._images.get(digest, ()))
-        if unread := [sample for sample in samples if not sample.ids and sample.path != NO_FILE]:
-            identified = KnownFiles().identify(unread, self._base.input)
-            pixels.update(record.digest(image) for sample in identified for image in sample.pixels)
-        return pixels
+        patients = self.record.patients
+        pixels = {image for digest in digests if digest in patients for image in patients[digest].images}
+        samples = (image.record for digest in digests for image in self._images.get(digest, ()))
+        return pixels | self.read_pixels([sample.path for sample in samples if not sample.ids])
 
-    def _find(self, digests: Set[str]) -> Finding:
+    def read_pixels(self, files: Sequence[Path]) -> set[str]:
+        """Return the digests of those of these files that can be read."""
+        unread = [ImageRecord(file, ()) for file in files if file != NO_FILE]
+        identified = KnownFiles().identify(unread, ANY_INPUT) if unread else ()
+        return {self.record.digest(image) for sample in identified for image in sample.pixels}
+
+    def known_pixels(self) -> set[str]:
+        """Return the digests of all images that the agent has seen, with an ID or without."""
+        without_id = map(self.record.digest, self._history.pixels() | self.listing.cached_pixels)
+        with_id = (image for patient in self.record.patients.values() for image in patient.images)
+        return {*without_id, *with_id, *self.export.by_image}
+
+    def owners(self, pixels: Set[str]) -> set[str]:
+        """Return the IDs under which one of these images was ever listed."""
+        return {owner for image in pixels for owner in self._owners.get(image, ())}
+
+    def find(self, digests: Set[str], pixels: Set[str]) -> Finding:
         """An image is its pixels, so the patient is also held wherever an equal image had another ID."""
-        record = self._record
-        listed = [image for digest in sorted(digests) for image in self._images.get(digest, ())]
-        pixels = self._find_pixels(digests)
-        sets = record.sets_with({*digests, *(owner for image in pixels for owner in self._owners.get(image, ()))})
-        uses = record.uses_by_work(sets)
+        record = self.record
+        uses = record.uses_by_work(record.sets_with(digests | self.owners(pixels)))
         possible = {*uses, *self._unrecorded, *record.uses_by_work(self._doubtful_sets)}
         possible.update(work.name for work in record.works if work.vector in self._unrecorded)
-        uploads = [replace(item, uses=uses.get(item.sha256, ())) for item in self._uploads if item.sha256 in possible]
+        uploads = [replace(item, uses=uses.get(item.sha256, ())) for item in self.uploads if item.sha256 in possible]
         fits = [replace(fit, uses=uses.get(fit.name, ())) for fit in self._fits if fit.name in possible]
         images = [
-            Image("" if path == NO_FILE else str(path), frame, is_admitted, status)
-            for sample, is_admitted, status in listed
-            for path, frame in sample.image_refs
+            Image("" if path == NO_FILE else str(path), frame, image.is_admitted, image.status)
+            for digest in sorted(digests)
+            for image in self._images.get(digest, ())
+            for path, frame in image.record.image_refs
         ]
         # The uses come from the record, since a ledger may have lost its last upload unnoticed.
         return Finding(images, sorted({use for work_uses in uses.values() for use in work_uses}), uploads, fits)

@@ -8,7 +8,8 @@ from collections.abc import Iterator, Sequence
 from contextlib import redirect_stdout
 from dataclasses import asdict
 
-from agent.patient.answer import Answer, Finding, PatientLookup, Verdict
+from agent.patient.answer import Answer, PatientLookup, Verdict
+from agent.patient.finding import Finding
 from agent.settings import AgentSettings
 from agent.uploads import describe_withdrawal
 from datavector.errors import UsageError
@@ -47,14 +48,16 @@ def show_patients(settings: AgentSettings, patients: Sequence[str], *, as_json: 
 
 
 def _describe(answer: Answer) -> Iterator[str]:
-    yield f"Patient {answer.id}: {HEADLINES[answer.verdict]}"
+    is_complete = all(erasure.is_complete for erasure in answer.erasures)
+    outcome = f"; the erasure is {'complete' if is_complete else 'NOT finished'}" * bool(answer.erasures)
+    yield f"Patient {answer.id}: {HEADLINES[answer.verdict]}{outcome}"
+    for erasure in answer.erasures:
+        yield from erasure.describe()
     yield from (f"Not certain, because {doubt}" for doubt in answer.doubts)
     yield from _describe_finding(answer.patient, "none that is known" if answer.doubts else "none")
     for finding in answer.other_spellings:
         yield "Another spelling of this ID, which may be another person:"
         yield from (f"    {line}" for line in _describe_finding(finding, "none that is known"))
-    for erasure in answer.erasures:
-        yield from erasure.describe()
     yield from (f"Next: {step}" for step in [*_next_steps(answer)] or ["nothing is to be done"])
     yield f"Not covered: {NOT_COVERED}"
 
@@ -86,22 +89,21 @@ def _describe_finding(finding: Finding, nothing: str) -> Iterator[str]:
 
 def _next_steps(answer: Answer) -> Iterator[str]:
     finding = answer.patient
-    if answer.erasures and not any(image.is_admitted for image in finding.images):
-        is_complete = answer.erasures[-1].is_complete
-        yield "delete the copies that are left to people" if is_complete else "let the agent run, and ask again"
+    if answer.is_erased:
+        is_complete = all(erasure.is_complete for erasure in answer.erasures)
+        yield "delete the copies that are left to people" if is_complete else "see what is still to come, and ask again"
         return
     if not answer.is_seen:
-        yield "check the ID, as the data and the records lack it; `datavector check` says what stands for a patient"
+        yield "check the ID, as no image has had it; `datavector check` says what stands for a patient"
     if answer.other_spellings:
         yield "find out whether the other spelling is the same person, and if so, ask for that ID too"
-    if any(image.is_admitted for image in finding.images):
-        yield "to stop further use, exclude the patient: docs/erasure.md#exclude-a-patient"
     is_held = any(not upload.withdrawn for upload in finding.uploads)
-    if is_held or any(fit.is_stored for fit in finding.personalised_models):
-        yield "to erase the patient from these, and from the models built on them: `datavector patient erase`"
+    is_admitted = any(image.is_admitted for image in finding.images)
+    if is_held or is_admitted or any(fit.is_stored for fit in finding.personalised_models):
+        yield "to stop further use, and to erase the patient from all models: `datavector patient erase`"
     elif answer.verdict is Verdict.UNKNOWN:
         yield "treat the patient as used, unless your own records show otherwise"
     elif answer.verdict is Verdict.USED:
-        yield "to finish an erasure, delete the copies: docs/erasure.md#what-still-holds-the-patient"
+        yield "to finish an erasure, delete the copies: docs/erasure.md#4-delete-the-remaining-copies"
     if any(upload.withdrawn and not upload.confirmed for upload in finding.uploads):
         yield "run the agent, or `datavector withdraw` again, until the aggregator confirms the withdrawal"

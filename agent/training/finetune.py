@@ -28,12 +28,11 @@ from google.protobuf.json_format import MessageToDict
 from agent.consent.restarts import reset_restarts
 from agent.consent.roster import ALL_SPLITS, record_training, record_vector
 from agent.data.training_history import TrainingHistory
-from agent.erasures import withdraw_due_erasures
 from agent.identity import read_vector_secret
+from agent.patient.request import is_listed
 from agent.runtime import Agent
 from agent.state_folder import OWN_MODEL_FILE, StateFolder, announced_counts
 from agent.training.time_window import StopOrWindowEnd
-from agent.transport.erasure_request import erasure_mark, is_listed
 from agent.transport.upload import Delivery, upload
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.safetensors_io import write_tensors
@@ -190,8 +189,6 @@ def train_and_subtract(
     def on_epoch(report: EpochReport) -> None:
         nonlocal has_trained
         has_trained = True
-        # Patients' erasure requests have deadlines. Handle them here, because a training blocks the main loop.
-        withdraw_due_erasures(agent)
         # Raises if the hospital has withdrawn meanwhile, which ends the training.
         agent.state.ledger.require_consent(base.digest)
         metrics.epoch.set(report.epoch)
@@ -296,17 +293,11 @@ def deliver(agent: Agent, info: VectorInfo, path: Path) -> Delivery | None:
     """
     uploads = agent.metrics.uploads
     ledger = agent.state.ledger
-    info = copy(info)  # vector.json must not get the next two fields, since it outlasts their reasons
+    info = copy(info)  # vector.json must not get `sent_before`, since it outlasts the reason
     # A restored aggregator repeats its requests, which a GPU answers with a nearly equal vector with another digest.
     for earlier in ledger.announcements(info.base_digest):
         is_same_request = (earlier.get("start", ""), int(earlier.get("sequence", 0))) == (info.start, info.sequence)
         info.sent_before |= is_same_request or earlier["sha256"] == info.sha256
-    # To erase a patient, the hospital must withdraw its vectors up to the sequence number `mark`. A later vector that
-    # was trained from the base model (generation 0) replaces them, so its `erases_through` asks for a model without
-    # them.
-    mark = erasure_mark(ledger, info.base_digest)
-    if not info.generation and 0 < mark < info.sequence:
-        info.erases_through = mark
     with progress("upload") as on_progress:
         try:
             delivery = upload(agent.client, path, info, on_progress=on_progress)

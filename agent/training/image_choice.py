@@ -16,12 +16,13 @@ from typing import NamedTuple
 from agent.consent.guard import log_warnings, vector_settings_digest
 from agent.consent.review import Review, find_loss
 from agent.consent.roster_state import Abandoned, Outdated, Trained, TrainingBegun, Untrained
+from agent.data.patient_record import PatientRecord
 from agent.data.splits import all_for_testing, assign_splits, choose_test_fraction, is_evaluation_only
 from agent.data.training_history import TrainingHistory, delivered_vectors, has_foreign_vector, names_last_vector
+from agent.patient.request import is_listed, read_erasures
 from agent.settings import AgentSettings
 from agent.state_folder import StateFolder, read_stored
 from agent.training.finetune import TrainingInputs
-from agent.transport.erasure_request import is_listed
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.data import ImageDataset, WarningNote
 from datavector.errors import DataError, DiskFull
@@ -31,7 +32,7 @@ from datavector.wire.v1.exchange_pb2 import NextUpdate, PolicyInfo, VectorInfo
 
 REMOVED_IMAGES = (
     "Images that were used in training are gone. `datavector lineage` lists the models that depend on them. "
-    "If a patient withdrew consent, run `datavector withdraw`."
+    "To erase a patient from them, run `datavector patient erase`."
 )
 
 
@@ -241,7 +242,8 @@ def _require_no_data_loss(state: StateFolder, base: BaseModelFolder, policy: Pol
     """Raise DataError if a class, or over a fifth of the images, is gone since the last vector was trained.
 
     The cause may just be an unmounted drive. Training anyway would permanently replace the last vector with a worse
-    one. The check is skipped if the last vector was withdrawn, or belongs to another base model.
+    one. The check is skipped if the last vector was withdrawn, or belongs to another base model. Erased
+    patients' images are no loss.
     """
     last = read_stored(state.announcement, VectorInfo())
     is_foreign = policy.HasField("last_vector") and has_foreign_vector(state, policy)
@@ -258,5 +260,9 @@ def _require_no_data_loss(state: StateFolder, base: BaseModelFolder, policy: Pol
     current_counts = training.class_counts
     last_counts = zip(base.classes, last.class_counts, strict=False)
     lost_classes = [label for label, count in last_counts if count and not current_counts[label]]
-    if loss := find_loss(last.sample_count, len(training), lost_classes, base.classes.unit):
+    erasures = {
+        request.name for request in read_erasures(state.ledger) if (base.digest, last.sha256) in request.vectors
+    }
+    erased = len(PatientRecord.read(state).erased_images(erasures))
+    if loss := find_loss(last.sample_count - erased, len(training), [] if erased else lost_classes, base.classes.unit):
         raise loss

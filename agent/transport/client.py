@@ -10,7 +10,7 @@ import hashlib
 import logging
 import os
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 from typing import ClassVar, Unpack
@@ -21,7 +21,6 @@ from google.protobuf.message import Message
 
 from agent.transport.connection import CertificateFiles, Connection, ConnectionOptions
 from agent.transport.disclosure_ledger import WITHDRAWALS, Disclosure, EntryKind, EntryState, Ledger
-from agent.transport.erasure_request import unconfirmed_erasures
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.errors import ArtifactError, ProtocolError
 from datavector.utils.console import ProgressCallback
@@ -43,6 +42,7 @@ from datavector.wire.v1.exchange_pb2 import (
     DescribeReleaseRequest,
     DescribeReply,
     DescribeRequest,
+    Erasure,
     FetchRequest,
     FileInfo,
     SentVector,
@@ -233,38 +233,42 @@ class Client(Connection):
 
     # --- Calls that are recorded in the ledger
 
-    def withdraw(self, base_digest: str = "", *, reason: str = "", preview: bool = False) -> WithdrawReply:
+    def withdraw(
+        self, base_digest: str = "", *, reason: str = "", preview: bool = False, erasures: Sequence[Erasure] = ()
+    ) -> WithdrawReply:
         """Permanently withdraw this hospital's vectors of one base model, or of all.
 
         Args:
             preview: only ask what would be revoked.
         """
         sent = self._require_ledger(EntryKind.WITHDRAWAL).vectors()
-        request = WithdrawRequest(base_digest=base_digest, reason=reason, sent=_to_messages(sent), preview=preview)
+        request = WithdrawRequest(
+            base_digest=base_digest, reason=reason, sent=_to_messages(sent), preview=preview, erasures=erasures
+        )
         if preview:
             return self._withdraw(EntryKind.WITHDRAWAL_PREVIEW, "PreviewWithdrawal", request)
         return self._withdraw(EntryKind.WITHDRAWAL, "Withdraw", request)
 
-    def preview_erasure(self, vectors: Iterable[tuple[str, str]]) -> WithdrawReply:
-        """Ask what the withdrawal of only these vectors would revoke."""
-        request = WithdrawRequest(sent=_to_messages(vectors), only_sent=True, preview=True)
+    def preview_erasure(self, vectors: Iterable[tuple[str, str]], results: Iterable[str]) -> WithdrawReply:
+        """Ask what the withdrawal of only these vectors, and of the results on these versions, would cost."""
+        request = WithdrawRequest(sent=_to_messages(vectors), results=results, only_sent=True, preview=True)
         return self._withdraw(EntryKind.WITHDRAWAL_PREVIEW, "PreviewWithdrawal", request)
 
-    def replay_withdrawals(self, *, even_if_empty: bool = False) -> WithdrawReply | None:
-        """Send earlier withdrawals again, which an aggregator loses if it is restored from an older backup.
+    def replay_withdrawals(
+        self, erasures: Sequence[Erasure] = (), *, even_if_empty: bool = False
+    ) -> WithdrawReply | None:
+        """Send the `erasures`, and all withdrawals again, which an aggregator loses if it is restored from a backup.
 
         Returns:
             The aggregator's reply; None if there were none, and so no call was made.
         """
         ledger = self._require_ledger(EntryKind.WITHDRAWAL)
         vectors = _to_messages(ledger.vectors(withdrawn=True))
-        # An erasure's results stay in the replay until it is confirmed, even if a version was evaluated again.
-        pending = (request.results for request in unconfirmed_erasures(ledger) if request.withdrawn)
-        results = sorted({*ledger.withdrawn_results()}.union(*pending))
-        if not (vectors or results or even_if_empty):
+        results = ledger.withdrawn_results()
+        if not (vectors or results or erasures or even_if_empty):
             return None
         bases = sorted({base for base, _ in ledger.vectors()})
-        request = WithdrawRequest(sent=vectors, results=results, only_sent=True, base_digests=bases)
+        request = WithdrawRequest(sent=vectors, results=results, only_sent=True, base_digests=bases, erasures=erasures)
         return self._withdraw(EntryKind.WITHDRAWAL_REPLAY, "RepeatWithdrawal", request)
 
     def _withdraw(self, what: str, method: str, request: WithdrawRequest) -> WithdrawReply:
@@ -334,7 +338,7 @@ class Client(Connection):
             bytes = len(content)
             sha256 = hashlib.sha256(content).hexdigest()
         to = f"{self.address} ({self.server_identity()})"
-        if what not in WITHDRAWALS:  # an erasure's may fall due during a training, and needs no images
+        if what not in WITHDRAWALS:
             self._check_images(message)  # after `server_identity`, which waits for the end of an outage
         return ledger.sending(
             what,

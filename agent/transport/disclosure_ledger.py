@@ -26,6 +26,7 @@ from typing import Any, Final, Literal
 
 from datavector.errors import AlreadyWithdrawn, UnreadableData
 from datavector.utils.clock import is_within_last_day, utc_now
+from datavector.utils.disk_reserve import with_reserve
 from datavector.utils.fs import fsync, translate_disk_full
 
 EntryState = Literal["sending", "written", "sent", "unconfirmed", "decided"]
@@ -44,9 +45,11 @@ class EntryKind(StrEnum):
     WITHDRAWAL_REPLAY = "withdrawal, again"
     AGGREGATOR_WITHDRAWAL = "withdrawal, by the site"
     WITHDRAWAL_PREVIEW = "withdrawal, preview"
-    ERASURE = "erasure"  # of patients; see `erasure_request` for these three
+    ERASURE = "erasure"  # of patients; see `agent.patient.request`
+    ERASURE_RECEIPT = "erasure, received"
     ERASURE_WITHDRAWAL = "erasure, withdrawn"
     ERASURE_CONFIRMATION = "erasure, confirmed"
+    READMISSION = "readmission"  # of an erased patient
 
 
 DECISIONS: Final = (EntryKind.WITHDRAWAL, EntryKind.AGGREGATOR_WITHDRAWAL, EntryKind.REJOIN)
@@ -277,6 +280,10 @@ class Ledger:
         versions = {entry.version for entry in reports if "validation" in (entry.payload or ())}
         return sorted(versions.difference(self.withdrawn_results()))
 
+    def evaluated_versions(self) -> set[str]:
+        """Return the versions on which any report may have reached the aggregator."""
+        return {entry.version for entry in self.entries() if entry.what == EntryKind.EVALUATION}
+
     def announcements(self, base: str) -> list[Mapping[str, Any]]:
         """Return the latest announcement of each active vector of a base model."""
         active = self.active_vectors()
@@ -333,7 +340,13 @@ class Ledger:
         return sorted(sha256 for _, sha256 in newly_withdrawn)
 
     def append(self, entry: Entry) -> None:
-        """Append an entry and fsync it."""
+        """Append an entry and fsync it. On a full disk, withdrawals and decisions use the reserved space."""
+        if entry.state == "decided" or entry.what in WITHDRAWALS:
+            with_reserve(self.path.parent, lambda: self._write(entry))
+        else:
+            self._write(entry)
+
+    def _write(self, entry: Entry) -> None:
         is_new_file = not self.path.exists()
         self.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         with translate_disk_full(self.path):
@@ -415,6 +428,6 @@ def _write_all(descriptor: int, data: bytes) -> None:
         data = data[os.write(descriptor, data) :]
 
 
-def timestamp() -> str:
-    """Return the time as `Entry.time` has it."""
-    return utc_now().isoformat(timespec="milliseconds").replace("+00:00", "Z")
+def timestamp(time: datetime | None = None) -> str:
+    """Return a time, by default the present, as `Entry.time` has it."""
+    return (time or utc_now()).isoformat(timespec="milliseconds").replace("+00:00", "Z")

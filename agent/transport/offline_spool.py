@@ -496,6 +496,8 @@ def _describe_reply(part: Part) -> str:
     if part.method == SUBMIT_EVALUATION:
         return EvaluationReceipt.FromString(part.message).said  # a released name
     reply = WithdrawReply.FromString(part.message)
+    if scheduled := [erasure.name for erasure in reply.account.erasures if not erasure.withdrawn]:
+        return f"it keeps the deadline of erasure {format_list(scheduled)}"
     vectors = format_list(reply.vectors) or ("the evaluation results" if reply.results else "nothing")
     versions = format_list(reply.revoked_versions) or "nothing"
     return f"withdrawn: {vectors}; revoked: {versions}"

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Set
+from collections.abc import Callable, Set
 
-from agent.transport.client import Client
 from datavector.errors import Refused
 from datavector.utils.clock import monotonic
 from datavector.wire.v1.exchange_pb2 import WithdrawReply
@@ -33,16 +32,16 @@ class WithdrawalReplay:
         self._due = due
         self._backoff_until = 0.0
         self._backoff_seconds = MINUTE
-        self._erasures: Set[str] = set()
+        self._erasures: Set[object] = set()
         self.is_requested = False
 
-    def replay_if_due(self, client: Client) -> WithdrawReply | None:
-        """Replay the withdrawals if that is due. Return the aggregator's reply, if a call was made."""
+    def replay_if_due(self, send: Callable[[], WithdrawReply | None]) -> WithdrawReply | None:
+        """Call `send` if the replay is due. Return the aggregator's reply, if a call was made."""
         if monotonic() < self._due:
             return None
         self._due = monotonic() + MINUTE
         try:
-            reply = client.replay_withdrawals(even_if_empty=self.is_requested)
+            reply = send()
         except Refused:
             self._due = monotonic() + HOUR
             raise
@@ -53,8 +52,8 @@ class WithdrawalReplay:
         """Make the replay due now."""
         self._due = 0
 
-    def schedule_for(self, erasures: Set[str]) -> None:
-        """Make the replay due now if one of these unconfirmed erasures is new. Only its reply can confirm that."""
+    def schedule_for(self, erasures: Set[object]) -> None:
+        """Make the replay due now if one of these unconfirmed erasures is new, or has changed."""
         if erasures - self._erasures:
             self.schedule_now()
         self._erasures = erasures

@@ -17,9 +17,9 @@ from aggregator.cluster.api_client import CONFIG_MAPS, KubernetesClient, Object
 from aggregator.control.status.policy_status import GUARDED, build_deny_list_condition
 from aggregator.resources.common import ConditionChanges
 from aggregator.store.deny_list import DENY_LIST_FILE, describe_invalid_lines, parse_deny_list, sync_deny_list
-from aggregator.store.disk_reserve import with_reserve
 from aggregator.store.files import Store
 from datavector.errors import DataVectorError, DiskFull, ObjectMissing, UsageError
+from datavector.utils.disk_reserve import with_reserve
 
 logger = logging.getLogger(__name__)
 

@@ -14,6 +14,7 @@ from datetime import datetime
 from aggregator.control.job_runner import JobRunner
 from aggregator.control.planning.actions import (
     Action,
+    CarryOutErasure,
     CreateVersion,
     EraseBlob,
     EraseVersion,
@@ -21,6 +22,7 @@ from aggregator.control.planning.actions import (
     RecordEvaluations,
     RecordReleases,
     RunJob,
+    SaveErasure,
     SaveStatus,
     SaveUpdate,
     StopJob,
@@ -104,6 +106,11 @@ def execute_action(
             files.erase_vector(vector)
             registry.save(vector)
             on_event(vector, "Erased", "")
+        case SaveErasure(erasure):
+            erasure.save(files.store.root)
+        case CarryOutErasure(erasure):
+            erasure.carry_out(files.store.root, registry.versions(), now)
+            logger.info("erasure %s of %s: its uploads are withdrawn", erasure.name, erasure.hospital)
         case Fail(error):
             raise error
         case WakeAt():

@@ -46,7 +46,6 @@ from aggregator.resources.common import UNIX_EPOCH, ConditionChanges, utc_now
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector
 from aggregator.resources.version import Phase, served_by_policy
-from aggregator.store.disk_reserve import ensure_reserve
 from aggregator.store.files import NotMigrated, Store
 from aggregator.store.inbox import VIEW_FILE, Inbox, View, Withdrawal, effective_withdrawals
 from aggregator.store.result_withdrawals import ResultWithdrawals
@@ -60,6 +59,7 @@ from datavector.errors import (
     StoreMissing,
 )
 from datavector.status.overview import is_heartbeat_stale, record_default_model, record_heartbeat
+from datavector.utils.disk_reserve import ensure_reserve
 from datavector.utils.log import LogFields
 
 logger = logging.getLogger(__name__)
@@ -165,6 +165,9 @@ class Reconciler:
                 for scope, actions in plan.items():
                     self._execute_scope(scope, actions, errors)
                 snapshot = self._take_snapshot(errors)
+                if snapshot.unrecorded_withdrawals and STORE_SCOPE not in errors:  # as after an erasure
+                    self._ingest_inbox(snapshot, errors)
+                    snapshot = self._take_snapshot(errors)
             raise RuntimeError(f"still not settled after {MAX_PASSES_PER_ROUND} passes: {plan}")
 
     def publish(self, snapshot: Snapshot | None = None) -> None:

@@ -26,7 +26,6 @@ from aggregator.resources.vector import DataVector
 from aggregator.resources.version import ModelVersion, Phase
 from aggregator.store.files import Store
 from aggregator.store.inbox import Inbox, effective_withdrawals
-from aggregator.store.marks import read_marks
 from aggregator.store.restore_hold import RestoreHold
 from aggregator.store.result_withdrawals import ResultWithdrawals
 from aggregator.store.updates import read_agents
@@ -48,6 +47,7 @@ def take_snapshot(
     previous = previous or Snapshot()
     running = frozenset(jobs.running())  # read first: a job that ends during the snapshot triggers another round
     hold = RestoreHold.read(store)
+    erasures = tuple(erasure for erasure in inbox.scheduled() if not erasure.withdrawn_at)  # before the withdrawals
     versions = registry.versions()
     registered_vectors = registry.vectors()
 
@@ -87,6 +87,7 @@ def take_snapshot(
         file_sizes={vector.name: store.blob_size(vector) for vector in without_known_file},
         unrecorded_releases=unrecorded_releases,
         hold=hold,
+        erasures=erasures,
         on_disk=store.versions(),
         blobs=blobs,
         withdrawn_results=_find_withdrawn_results(store, versions),
@@ -98,7 +99,7 @@ def take_snapshot(
         "released": {**history, **{version.spec.backbone_id: version.added_vectors for version in unrecorded_releases}},
         "presumed_merged": store.presumed_merged(),
         "withdrawn_hospitals": frozenset(withdrawal.hospital for withdrawal in withdrawals.values()) - consenting,
-        "marks": read_marks(store),
+        "erasures": erasures,
         "replay_grace_until": store.recovered_at() + REPLAY_GRACE,
         "hold": hold,
         "running": running,

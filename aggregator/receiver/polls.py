@@ -32,6 +32,12 @@ class PolicyView:
     vectors: Sequence[DataVector]
     versions: Sequence[ModelVersion]
 
+    @property
+    def base_digests(self) -> list[str]:
+        """All base models that the policy has had."""
+        former = {version.spec.base_model_ref for version in self.versions}
+        return sorted(former | {self.base.digest} if self.base else former)
+
     def last_sequence(self, hospital: str) -> int:
         return last_sequence(self.vectors, hospital, self.base.digest) if self.base else 0
 

@@ -50,10 +50,11 @@ class ResourceView(ResourceReader):
         self._is_loaded = False
         self._view_file_version: tuple[int, int] | None = None  # (mtime in ns, inode) at the last read
         self._unreadable_file_version: tuple[int, int] | None = None  # the same at the last failed read
-        self._withdrawals_mtime_ns = 0  # at the last `_rebuild`
+        self._withdrawals_mtime_ns = 0  # at the last `reload_withdrawals`
+        self._deadlines: list[datetime] = []  # of the scheduled withdrawals that were not due then
         self._vectors: dict[str, DataVector] = {}
         self._versions: list[ModelVersion] = []
-        self._rebuild()
+        self.reload_withdrawals()
 
     def is_loaded(self) -> bool:
         """Return True once a valid `view.json` has been read. Until then, no policy or version is known."""
@@ -129,7 +130,7 @@ class ResourceView(ResourceReader):
         if not request.preview:
             for withdrawal in withdrawals.values():
                 self._inbox.withdraw(withdrawal)
-            self._rebuild()
+            self.reload_withdrawals()
         revoked_versions = [
             version.name
             for version in self._versions
@@ -156,7 +157,7 @@ class ResourceView(ResourceReader):
         withdrawals = {}
         for version in self._versions:
             for source in (source for source in version.sources if source.hospital == hospital):
-                withdrawal = _build_withdrawal(hospital, version.spec.base_model_ref, source.digest, now)
+                withdrawal = Withdrawal.of(hospital, version.spec.base_model_ref, source.digest, now)
                 name = source.data_vector if isinstance(source, VersionInput) else withdrawal.vector
                 withdrawals[source.digest] = withdrawal.model_copy(update={"vector": name})
         for digest, withdrawal in self._inbox.withdrawn().items():
@@ -189,11 +190,11 @@ class ResourceView(ResourceReader):
                 withdrawals[digest] = on_record[digest]
             elif digest not in received_digests and unverified_count < MAX_UNVERIFIED_WITHDRAWALS:
                 unverified_count += 1
-                withdrawals[digest] = _build_withdrawal(hospital, sent.base_digest, digest, now, unverified=True)
+                withdrawals[digest] = Withdrawal.of(hospital, sent.base_digest, digest, now, unverified=True)
         return withdrawals
 
     def _refresh(self) -> None:
-        """Pick up a changed `view.json`, and withdrawals that the reconciler has written."""
+        """Pick up a changed `view.json`, and withdrawals that the reconciler has written or that have fallen due."""
         try:
             stat = self._view_path.stat()
         except FileNotFoundError:
@@ -208,7 +209,7 @@ class ResourceView(ResourceReader):
                 if file_version != self._unreadable_file_version:
                     logger.error("%s cannot be read (%s); its previous content stays in use", self._view_path, error)
                 self._unreadable_file_version = file_version
-                self._rebuild()  # withdrawals still take effect
+                self.reload_withdrawals()  # withdrawals still take effect
                 return
             except ValueError:  # a backup is being unpacked, or another version of the operator wrote the file
                 self._view_file_version = file_version
@@ -219,14 +220,17 @@ class ResourceView(ResourceReader):
             )
             self._is_loaded = True
             self._inbox_vectors = {name: vector for name, vector in self._inbox_vectors.items() if name in inbox_names}
-            self._rebuild()
+            self.reload_withdrawals()
             self._view_file_version = file_version  # last, so that the next call repeats whatever has failed
-        elif self._inbox.withdrawals_mtime_ns() != self._withdrawals_mtime_ns:
-            self._rebuild()
+        elif self._inbox.withdrawals_mtime_ns() != self._withdrawals_mtime_ns or any(
+            deadline <= utc_now() for deadline in self._deadlines
+        ):
+            self.reload_withdrawals()
 
-    def _rebuild(self) -> None:
+    def reload_withdrawals(self) -> None:
         """Overlay the view with the inbox's vectors and with all withdrawals."""
         self._withdrawals_mtime_ns = self._inbox.withdrawals_mtime_ns()
+        self._deadlines = [request.deadline for request in self._inbox.scheduled() if not request.is_due(utc_now())]
         vectors = self._inbox_vectors | {vector.name: vector for vector in self._view.vectors}
         view = with_withdrawals(self._view.model_copy(update={"vectors": tuple(vectors.values())}), self._inbox)
         self._vectors = {vector.name: vector for vector in view.vectors}
@@ -243,16 +247,3 @@ def with_withdrawals(view: View, inbox: Inbox) -> View:
     revoked = {version.name: version for version in revoke_affected(withdrawals, view.versions, now)}
     versions = tuple(revoked.get(version.name, version) for version in view.versions)
     return view.model_copy(update={"vectors": vectors, "versions": versions})
-
-
-def _build_withdrawal(
-    hospital: str, base_digest: str, digest: str, now: datetime, *, unverified: bool = False
-) -> Withdrawal:
-    return Withdrawal(
-        vector=vector_name(hospital, base_digest, digest.removeprefix("sha256:")),
-        hospital=hospital,
-        base_model_ref=base_digest,
-        digest=digest,
-        withdrawn_at=now,
-        only_said=unverified,
-    )

@@ -18,10 +18,10 @@ from pathlib import Path
 import grpc
 from google.protobuf.descriptor import MethodDescriptor
 
-from aggregator.control.planning.erasures import needed_vectors
 from aggregator.control.planning.vector_index import VectorIndex
 from aggregator.control.status.policy_status import build_deny_list_condition
 from aggregator.receiver.access_log import LastSeen
+from aggregator.receiver.accounts import Accounts
 from aggregator.receiver.auth import Call, CallGate, GatedHandler, Handler, read_only_error
 from aggregator.receiver.evaluations import Evaluations
 from aggregator.receiver.metrics import Metrics
@@ -84,9 +84,7 @@ from datavector.wire.v1.exchange_pb2 import (
     FetchRequest,
     FileInfo,
     LostModel,
-    Needed,
     PolicyInfo,
-    SentVector,
     UploadOpen,
     UploadReply,
     VectorInfo,
@@ -136,6 +134,7 @@ class Receiver:
         self._bases: dict[str, BaseModelFolder] = {}  # by digest
         self._uploads = Uploads(store, self.resources, self.metrics, wake, settings.limits)
         self._evaluations = Evaluations(store, self.resources, self.metrics, wake)
+        self._accounts = Accounts(store, self.resources)
         self._trainings = TrainingRequests()
         self._reported_condition: ConditionChanges = {}  # `deny_list_condition` at the last call of `wake`
         self._server: grpc.aio.Server | None = None
@@ -194,7 +193,9 @@ class Receiver:
         return build_deny_list_condition(deny_list.problem, deny_list.entries, hospitals=self.store.hospitals())
 
     def refresh(self) -> None:
-        """Set the gauges and reload the deny list. Wake the reconciler if `deny_list_condition` has changed."""
+        """Set the gauges, remove withdrawn uploads, and reload the deny list. Wake the reconciler if that changes."""
+        with suppress(OSError):
+            self._uploads.discard_withdrawn()
         self.metrics.count_objects(self.resources.vectors(), self.resources.versions())
         departed = self.resources.departed_hospitals()
         if deny_list := self._gate.deny_list:
@@ -271,6 +272,7 @@ class Receiver:
                     last_sequence=view.last_sequence(call.hospital),
                     next_update=view.next_update(call.hospital, utc_now()) if call.hospital else None,
                     last_vector=_describe_last_vector(call.hospital, view),
+                    account=self._accounts.describe(call.hospital, view.base_digests) if call.hospital else None,
                 )
             )
         return DescribeReply(hospital=call.hospital, policies=policies)
@@ -385,7 +387,6 @@ class Receiver:
             base.vector_layout,
             header.offset,
             call.read,
-            mark=header.vector.erases_through,
             is_resent=predates_restore(self.store, header.vector.sent_before, call.written_at),
         )
         return UploadReply(vector=stored.name)
@@ -435,16 +436,22 @@ class Receiver:
                 )
         vectors, versions = self._uploads.withdraw(call.hospital, request)
         results = self._evaluations.withdraw(call.hospital, request)
-        lost_models = list(self._lost_models(call.hospital, versions)) if request.preview else []
-        if not request.preview:
-            await self._stop_waiting_for(call.hospital, request)
-            if request.only_sent:
-                self._record_replay(call, request)
-            self._wake()
-            call.add_log_fields(vectors=vectors, revoked=versions, reason=request.reason)
-        return WithdrawReply(
-            vectors=vectors, revoked_versions=versions, results=results, withdraws_results=True, lost_models=lost_models
-        )
+        reply = WithdrawReply(vectors=vectors, revoked_versions=versions, results=results)
+        if request.preview:
+            reply.lost_models.extend(self._lost_models(call.hospital, versions))
+            reply.lose_thresholds.extend(
+                self._evaluations.find_lost_thresholds(call.hospital, {*results} - {*versions})
+            )
+            return reply
+        is_leaving = not (request.only_sent or request.base_digest)
+        self._accounts.accept(call.hospital, request.erasures, is_leaving=is_leaving)
+        await self._stop_waiting_for(call.hospital, request)
+        if request.only_sent:
+            self._record_replay(call, request)
+        self._wake()
+        call.add_log_fields(vectors=vectors, revoked=versions, reason=request.reason)
+        reply.account.CopyFrom(self._accounts.describe(call.hospital))
+        return reply
 
     def _lost_models(self, hospital: str, revoked: Collection[str]) -> Iterator[LostModel]:
         """Yield each policy that serves a model now, and would serve none without the `revoked` versions."""
@@ -500,25 +507,17 @@ class Receiver:
         )
         if hospital:
             reply.evaluated.extend(sorted(ResultWithdrawals(self.store.root).versions_with_results(hospital)))
+            reply.account.CopyFrom(self._accounts.describe(hospital))  # after `withdrawn`, which it must explain
         with_work = deepcopy(reply)
         try:
             if hospital:
                 await self._offer_work(with_work, call, request)
-                with_work.needed.CopyFrom(self._needed_vectors(hospital))
         except Exception as error:
             if not reply.revoked or isinstance(error, TryAgain):
                 raise
             logger.error("%s is told only what is revoked: %s", hospital, error)
             return reply
         return with_work
-
-    def _needed_vectors(self, hospital: str) -> Needed:
-        """List a hospital's vectors that are still in use under any policy."""
-        needed: set[tuple[str, str]] = set()
-        for policy in self.resources.policies():
-            agents = read_agents(self.store, policy.name)
-            needed.update(needed_vectors(hospital, policy, self._policy_versions(policy.name), agents, utc_now()))
-        return Needed(vectors=[SentVector(base_digest=base, sha256=sha256) for base, sha256 in sorted(needed)])
 
     async def _offer_work(self, reply: PollResponse, call: Call, request: PollRequest) -> None:
         """Add to `reply` what a hospital is asked to train and to evaluate."""
@@ -530,6 +529,7 @@ class Receiver:
         if policy is None:
             return
         view = await self._policy_view(policy)
+        reply.account.base_digests.extend(view.base_digests)
         reply.notices.extend(notices_for(hospital, view, self.store))
         reply.alone = view.awaits_cohort(hospital)
         reply.next_update.CopyFrom(view.next_update(hospital, utc_now()))

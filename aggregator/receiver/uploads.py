@@ -39,10 +39,9 @@ from aggregator.receiver.upload_stream import (
 )
 from aggregator.resources.common import Artifact, Metadata, utc_now
 from aggregator.resources.vector import MAX_SAMPLE_COUNT, DataVector, Training, VectorSpec, VectorStatus, last_sequence
-from aggregator.resources.version import ModelVersion
+from aggregator.resources.version import ModelVersion, Phase
 from aggregator.settings import Limits
 from aggregator.store.files import PARTIAL_FILE, PENDING_RECORD_FILE, Store
-from aggregator.store.marks import save_mark
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.safetensors_io import Layout
 from datavector.artifacts.vector import VectorScanner, vector_name
@@ -83,9 +82,9 @@ def parse_announcement(
         raise ProtocolError(
             f"invalid announcement of a vector: SHA-256 {info.sha256[:80]!r}, sequence {info.sequence}, "
             f"{info.sample_count} images, {sum(info.class_counts)} labels in {len(info.class_counts)} classes, "
-            f"generation {info.generation}, erasure mark {info.erases_through}",
+            f"generation {info.generation}",
             remedy="announce a digest of 64 hexadecimal digits, a sequence and an image count of at least 1, one count "
-            "per class, the generation that the aggregator requested, and a mark only below a first vector's sequence",
+            "per class, and the generation that the aggregator requested",
         )
     if info.size != base.vector_layout.size:
         raise WrongLayout(
@@ -103,7 +102,7 @@ def parse_announcement(
             class_counts=tuple(info.class_counts),
             start=start_version.name if start_version else None,
             generation=info.generation,
-            top_up_of=info.top_up_of if info.erases_through < info.top_up_of < info.sequence else None,
+            top_up_of=info.top_up_of if 0 < info.top_up_of < info.sequence else None,
             training=_parse_training(info, base),
         ),
     )
@@ -139,9 +138,7 @@ def _is_valid_announcement(info: VectorInfo, base: BaseModelFolder, start_versio
     class_counts = np.array(info.class_counts, dtype=np.float64)
     if count_images(class_counts, base.classes.softmax_size) > info.sample_count:
         return False
-    if start_version is None:
-        return info.generation == 0 and info.erases_through < info.sequence
-    return info.generation == start_version.spec.generation + 1 and not info.erases_through
+    return info.generation == (start_version.spec.generation + 1 if start_version else 0)
 
 
 @dataclass(eq=False)
@@ -201,7 +198,6 @@ class Uploads:
         offset: int,
         read: ReadMessage,
         *,
-        mark: int = 0,
         is_resent: bool = False,
     ) -> DataVector:
         """Receive a vector's chunks from `offset` up to the final record, and commit the vector.
@@ -210,8 +206,7 @@ class Uploads:
         discarded after an ArtifactError or DiskFull. If a resumed upload fails validation, the error is TryAgain.
 
         Args:
-            mark: The vector's erasure mark, or 0. It is recorded first, so that no plan lacks it.
-            is_resent: The vector may have arrived before a restore. That is recorded first too.
+            is_resent: The vector may have arrived before a restore. That is recorded first, so that no plan lacks it.
         """
         if stored := await self._find_stored(vector):
             self._metrics.uploads.labels("repeated").inc()
@@ -220,8 +215,6 @@ class Uploads:
         folder = self._store.upload(*vector.blob_key)
         try:
             self._write_pending_record(vector)
-            if mark:
-                save_mark(self._store, vector, mark, self._resources.by_name(DataVector))
             if is_resent:
                 self._store.presume_merged(folder.name)
             async with abortable() as abort_handle:
@@ -280,8 +273,20 @@ class Uploads:
         for folder, vector in unfinished.items():
             self._discard_folder(hospital, folder)
             write_json(folder / PENDING_RECORD_FILE, mark_withdrawn(vector, utc_now()).dump(), mode=0o600)
-        self._discard_retrained_from(revoked_versions)
+        self.discard_withdrawn()
         return names, revoked_versions
+
+    def discard_withdrawn(self) -> None:
+        """Abort and remove the unfinished uploads that are withdrawn, or were retrained from a revoked version."""
+        revoked = {version.name for version in self._resources.versions() if version.status.phase is Phase.REVOKED}
+        for hospital, folder in self._store.all_uploads():
+            pending = _read_pending_record(folder)
+            if not (pending and pending.has_consent):
+                continue
+            if pending.spec.start in revoked or self._resources.blocking_withdrawal(*pending.blob_key):
+                if stream := self._streams.get(pending.blob_key):
+                    stream.abort(Replaced("the vector depends on withdrawn data", remedy="no action is needed"))
+                self._discard_folder(hospital, folder)
 
     def discard(self, hospital: str, sha256: str) -> None:
         """Remove the partial upload of a vector, if there is one."""
@@ -422,16 +427,6 @@ class Uploads:
         if f"sha256:{folder.name}" not in recorded_digests:
             self._store.erase_blob(hospital, folder.name)
         shutil.rmtree(folder, ignore_errors=True)
-
-    def _discard_retrained_from(self, revoked_versions: list[str]) -> None:
-        """Abort and remove every hospital's unfinished uploads of vectors that were retrained from these versions."""
-        for stream in self._streams.values():
-            if stream.vector.spec.start in revoked_versions:
-                stream.abort(Replaced(f"{stream.vector.spec.start} was revoked", remedy="no action is needed"))
-        for hospital, folder in self._store.all_uploads():
-            pending = _read_pending_record(folder)
-            if pending and pending.spec.start in revoked_versions:
-                self._discard_folder(hospital, folder)
 
     # --- Commit
 

@@ -7,7 +7,7 @@ Tests: tests/aggregator/resources/test_validation.py, tests/aggregator/resources
 
 from __future__ import annotations
 
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import Annotated, ClassVar, Literal, Self
 
 from pydantic import BeforeValidator, Field, StringConstraints, model_validator
@@ -236,6 +236,9 @@ class PolicyStatus(FrozenModel):
     waiting_for: str = Field(default="", description="What the policy is doing, in at most 120 characters.")
     update: UpdateStatus | None = Field(default=None, description="The running or last update of the model.")
     next_update: NextUpdate = Field(default=NextUpdate(), description="Why and when the next update begins.")
+    erasure_deadline: datetime | None = Field(
+        default=None, description="When an erasure revokes the served version, unless another has replaced it."
+    )
     training: TrainingRequest | None = Field(default=None, description="The training that hospitals are asked for.")
     keeping_images: tuple[Name, ...] = Field(
         default=(), description="Hospitals that are asked to leave new images for the next update."

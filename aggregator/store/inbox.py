@@ -21,14 +21,16 @@ from typing import Any, TypeVar
 
 from pydantic import ValidationError
 
-from aggregator.resources.common import Digest, FrozenModel, Name
+from aggregator.resources.common import Digest, FrozenModel, Name, utc_now
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector
 from aggregator.resources.version import ModelVersion
-from aggregator.store.disk_reserve import with_reserve
 from aggregator.store.erasure import Lineage
 from aggregator.store.files import STORE_MARKER
+from aggregator.store.scheduled_withdrawals import REVISIONS, ScheduledWithdrawal, read_scheduled
+from datavector.artifacts.vector import vector_name
 from datavector.errors import UsageError
+from datavector.utils.disk_reserve import with_reserve
 from datavector.utils.fs import atomic_write, fsync, write_json
 
 logger = logging.getLogger(__name__)
@@ -74,6 +76,17 @@ class Withdrawal(FrozenModel):
     digest: Digest
     withdrawn_at: datetime
     only_said: bool = False
+
+    @classmethod
+    def of(cls, hospital: str, base_digest: str, digest: str, now: datetime, *, unverified: bool = False) -> Withdrawal:
+        return cls(
+            vector=vector_name(hospital, base_digest, digest.removeprefix("sha256:")),
+            hospital=hospital,
+            base_model_ref=base_digest,
+            digest=digest,
+            withdrawn_at=now,
+            only_said=unverified,
+        )
 
     @classmethod
     def from_vector(cls, vector: DataVector, now: datetime) -> Withdrawal:
@@ -127,6 +140,7 @@ class Inbox:
             *self._inbox_folder.glob("*.json"),
             *self._withdrawals_folder.glob("*.json"),
             *self._withdrawals_folder.glob("results.*"),
+            *self._store.glob(REVISIONS),
             *self._store.glob(STORE_MARKER),
         }
 
@@ -145,7 +159,10 @@ class Inbox:
         fsync(self._inbox_folder)
 
     def withdrawn(self) -> Mapping[str, Withdrawal]:
-        """Return all withdrawals ever made, by digest. A damaged file still counts, and applies to every hospital."""
+        """Return all withdrawals ever made, by digest, with the scheduled ones that are due.
+
+        A damaged file still counts, and applies to every hospital.
+        """
         for path in self._withdrawals_folder.glob("*.json"):
             digest = f"sha256:{path.stem}"
             cached = self._withdrawn.get(digest)
@@ -162,7 +179,18 @@ class Inbox:
                     digest=digest,
                     withdrawn_at=datetime.fromtimestamp(path.stat().st_mtime, UTC),
                 )
+        for request in self.scheduled():
+            for base_digest, digest in request.vectors if request.is_due(utc_now()) else ():
+                unverified = digest not in request.verified
+                if self._is_new(digest, unverified=unverified):
+                    time = request.withdrawn_at or request.deadline
+                    self._withdrawn[digest] = Withdrawal.of(
+                        request.hospital, base_digest, digest, time, unverified=unverified
+                    )
         return self._withdrawn
+
+    def scheduled(self) -> list[ScheduledWithdrawal]:
+        return read_scheduled(self._store)
 
     def withdrawal(self, hospital: str, digest: str) -> Withdrawal | None:
         """Return the withdrawal that forbids a hospital to send a file: its own, or a verified one of any hospital."""
@@ -176,17 +204,20 @@ class Inbox:
         return self._withdrawals_folder.stat().st_mtime_ns if self._withdrawals_folder.is_dir() else 0
 
     def withdraw(self, withdrawal: Withdrawal) -> None:
-        """Persist a withdrawal. A vector's first withdrawal wins, except that a verified one replaces an unverified."""
-        existing = self._withdrawn.get(withdrawal.digest)
-        if existing is None or (existing.only_said and not withdrawal.only_said):
+        if self._is_new(withdrawal.digest, unverified=withdrawal.only_said):
             self._write_withdrawal(withdrawal)
             self._withdrawn[withdrawal.digest] = withdrawal
 
     def rewrite_lost_withdrawals(self) -> None:
-        """Write the withdrawals that this process has read, and that the store has lost since, as in a restore."""
+        """Write the withdrawals that have no file: scheduled ones, and those that a restore has lost."""
         for withdrawal in self._withdrawn.values():
             if not self._withdrawal_path(withdrawal).exists():
                 self._write_withdrawal(withdrawal)
+
+    def _is_new(self, digest: str, *, unverified: bool) -> bool:
+        """A vector's first withdrawal wins, except that a verified one replaces an unverified."""
+        existing = self._withdrawn.get(digest)
+        return existing is None or (existing.only_said and not unverified)
 
     def _write_withdrawal(self, withdrawal: Withdrawal) -> None:
         content = withdrawal.model_dump(mode="json", by_alias=True)

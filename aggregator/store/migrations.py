@@ -24,10 +24,10 @@ from aggregator.resources.stored import decode
 from aggregator.resources.vector import DataVector
 from aggregator.resources.version import ModelVersion
 from aggregator.store.backup_layout import REGISTRY_FILE
-from aggregator.store.disk_reserve import release_reserve_if_full
 from aggregator.store.files import OBSOLETE_FOLDERS, Store
 from aggregator.store.inbox import VIEW_FILE, Inbox, View, Withdrawal
 from datavector.errors import TryAgain, UsageError
+from datavector.utils.disk_reserve import release_reserve_if_full
 from datavector.utils.fs import fsync, write_json
 from datavector.wire.causes import Cause
 

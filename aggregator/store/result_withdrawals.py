@@ -12,7 +12,7 @@ import re
 import time
 from pathlib import Path
 
-from aggregator.store.disk_reserve import with_reserve
+from datavector.utils.disk_reserve import with_reserve
 from datavector.utils.fs import atomic_write
 
 ALL_VERSIONS = ""

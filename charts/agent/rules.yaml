@@ -29,22 +29,22 @@ groups:
             ago, so the server may be serving a revoked model. Its log says why: a proxy, a firewall, an outage, or the
             receiver's certificate. Meanwhile, ask the aggregator's team whether the model is valid.
           runbook: docs/troubleshooting.md#serving
-      - alert: DataVectorErasureDue
-        # The inner maximum joins an agent's Pods. The subquery keeps their last word for when none is running,
-        # or the ledger cannot be read. That gives NaN, which the comparison with itself drops.
+      # This keeps the agent's last word while it is not running. NaN, from a fetcher or a damaged ledger, is no word.
+      - record: job:datavector_agent_erasure_deadline:last
         expr: >-
-          0 < last_over_time((max by (namespace, job)
-          (last_over_time(datavector_agent_erasure_deadline_timestamp_seconds{}[5m])
-          == last_over_time(datavector_agent_erasure_deadline_timestamp_seconds{}[5m])))[92d:5m])
-          < time() + 86400
+          max by (namespace, job) (datavector_agent_erasure_deadline_timestamp_seconds{} >= 0)
+          or last_over_time(job:datavector_agent_erasure_deadline:last{}[1d])
+      - alert: DataVectorErasureUnconfirmed
+        expr: job:datavector_agent_erasure_deadline:last{} > 0
+        for: 15m
         labels: {severity: critical}
         annotations:
-          summary: The deadline of a patient's erasure is near, or has passed.
+          summary: The aggregator has not confirmed a patient's erasure.
           description: >-
-            The agent in namespace {{ $labels.namespace }} must withdraw uploads by {{ $value | humanizeTimestamp }}, and
-            the aggregator has not confirmed that. Only the agent knows this deadline, so make sure that it runs and
-            reaches the aggregator. If no new model is served by then, clients lose theirs.
-          runbook: docs/erasure.md#erase-a-patient
+            The agent in namespace {{ $labels.namespace }} has an erasure that is due by {{ $value | humanizeTimestamp }},
+            and the aggregator has not confirmed that it keeps this deadline. Make sure that the agent runs, and reaches
+            the aggregator; its log says what fails.
+          runbook: docs/erasure.md#2-erase-the-patient
 
   # Both charts have this group. The counters move in steps of 20 requests.
   - name: datavector-predictions

@@ -323,6 +323,19 @@ groups:
             {{ $value | humanizeDuration }} now. The column WAITING-FOR of `kubectl -n {{ $labels.namespace }} get
             mergepolicies` says what it is waiting for: ask the hospitals that it names, or lower trigger.minHospitals.
           runbook: docs/kubernetes.md#status
+      - alert: DataVectorErasureDue
+        expr: >-
+          min by (namespace, job, policy)
+          (last_over_time(datavector_erasure_deadline_timestamp_seconds{}[3m])) < time() + 3 * 86400
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: A patient's erasure is about to revoke the served model.
+          description: >-
+            Clients of policy {{ $labels.policy }} in namespace {{ $labels.namespace }} lose their model at
+            {{ $value | humanizeTimestamp }}, unless a new one is served by then. The column WAITING-FOR of `kubectl -n
+            {{ $labels.namespace }} get mergepolicies` says who is missing: ask them to connect daily.
+          runbook: docs/erasure.md#what-an-erasure-costs
       - alert: DataVectorJobsFailing
         # The threshold is explained at DataVectorVisitsRefused.
         expr: sum by (namespace, job) (increase(datavector_operator_jobs_total{result="Failed"}[3h])) > 1.5

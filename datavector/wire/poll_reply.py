@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from datavector.wire.names import PollResponse
-from datavector.wire.v1.exchange_pb2 import FileInfo, Network, NextUpdate, Notice, SentVector
+from datavector.wire.v1.exchange_pb2 import Account, FileInfo, Network, NextUpdate, Notice, SentVector
 
 
 def start_label(version: str, replaced_sequence: int) -> str:
@@ -73,7 +73,7 @@ class PollReply:
         revoked: the revoked or unknown versions among those that the poll named.
         withdrawn_vectors: base digest and SHA-256 of each withdrawn vector of the hospital. None if the reply
             does not say; an empty set means that the aggregator knows of no withdrawal.
-        needed_vectors: the same for its vectors that are in a model which is still in use, or None.
+        account: the hospital's uploads and erasures, as the aggregator has them; None if the reply does not say.
         awaits_withdrawals: the aggregator was restored, and needs this hospital's withdrawals, even if there are none.
         poll_seconds: the time until the next poll.
         next_update: whether new images are wanted now.
@@ -92,7 +92,7 @@ class PollReply:
     awaits_cohort: bool
     revoked: tuple[str, ...]
     withdrawn_vectors: frozenset[tuple[str, str]] | None
-    needed_vectors: frozenset[tuple[str, str]] | None
+    account: Account | None
     awaits_withdrawals: bool
     poll_seconds: int
     next_update: NextUpdate
@@ -112,8 +112,8 @@ class PollReply:
             retraining=_retraining_request(message),
             awaits_cohort=message.alone,
             revoked=tuple(message.revoked),
-            withdrawn_vectors=_to_keys(message.withdrawn.vectors) if message.HasField("withdrawn") else None,
-            needed_vectors=_to_keys(message.needed.vectors) if message.HasField("needed") else None,
+            withdrawn_vectors=vector_keys(message.withdrawn.vectors) if message.HasField("withdrawn") else None,
+            account=message.account if message.HasField("account") else None,
             awaits_withdrawals=message.awaits_withdrawals,
             poll_seconds=message.poll_seconds,
             next_update=message.next_update,
@@ -130,5 +130,6 @@ def _retraining_request(message: PollResponse) -> RetrainingRequest | None:
     return RetrainingRequest.from_message(message.anew) if message.HasField("anew") else None
 
 
-def _to_keys(vectors: Iterable[SentVector]) -> frozenset[tuple[str, str]]:
+def vector_keys(vectors: Iterable[SentVector]) -> frozenset[tuple[str, str]]:
+    """Return the base digest and the SHA-256 of each vector."""
     return frozenset((vector.base_digest, vector.sha256) for vector in vectors)

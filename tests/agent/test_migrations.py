@@ -141,7 +141,7 @@ def test_reading_changes_nothing_beside_a_running_agent(name, tmp_path):
     before = contents(state)
     with lock_state_folder(state):
         print_ledger(state, as_json=False)
-        assert PatientLookup(settings_of(tmp_path, "north")).read_error is None
+        assert PatientLookup(settings_of(tmp_path, "north")).listing.error is None
         assert not guard_of(tmp_path, "north").preview().removals
     assert contents(state) == before
 

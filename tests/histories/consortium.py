@@ -26,9 +26,11 @@ from unittest.mock import patch
 import numpy as np
 import pytest
 
-from agent.patient.erase import Order, erase_patients
+from agent.patient.erase import erase_patients
+from agent.patient.plan import Order
+from agent.patient.request import read_erasures
 from agent.settings import AgentSettings
-from agent.transport.erasure_request import unconfirmed_erasures
+from agent.state_folder import BACKUP_FILES
 from agent.withdrawal import rejoin, withdraw
 from aggregator.control.executor import execute_action
 from aggregator.resources.policy import MergePolicy
@@ -37,6 +39,7 @@ from aggregator.resources.version import ModelVersion, Phase
 from aggregator.store.backup import restore, save
 from aggregator.store.files import Store
 from aggregator.store.restore_hold import mark_hospitals
+from aggregator.store.scheduled_withdrawals import read_scheduled
 from datavector.apps.simulation.consortium import VirtualConsortium
 from datavector.apps.simulation.virtual_agent import LocalClient, Work
 from datavector.apps.simulation.virtual_aggregator import VirtualAggregator
@@ -112,6 +115,7 @@ class Consortium(VirtualConsortium):
         timeline: each change of the served version, which may be None, with its time.
         all_trainings: by axis.
         sent: by hospital, the trainings whose vectors it has uploaded.
+        erased: by hospital and by the name of the request, the patients.
         downloadable: the coefficients of each model that was ever Ready, by version.
     """
 
@@ -129,6 +133,7 @@ class Consortium(VirtualConsortium):
         self.all_trainings: list[Training] = []
         self.downloadable: dict[str, np.ndarray] = {}
         self.sent: defaultdict[str, set[Training]] = defaultdict(set)
+        self.erased: defaultdict[str, dict[str, list[str]]] = defaultdict(dict)
         self._spec = {"baseModelRef": self.base.digest, "about": {"purpose": "Tests."}, **spec}
         super().__init__(folder, ObservedAggregator(self.store, backend.registry, self.jobs, self._on_event))
         self.aggregator.after_round.append(self._observe)
@@ -150,7 +155,7 @@ class Consortium(VirtualConsortium):
     def _is_busy(self) -> bool:
         status = self.policy.status
         is_due = status.next_update and status.next_update.reason
-        is_erasing = any(unconfirmed_erasures(agent.state.ledger) for agent in self.agents.values())
+        is_erasing = any(not erasure.withdrawn_at for erasure in read_scheduled(self.store.root))
         return bool(status.update is None or status.update.is_running or is_due or is_erasing)
 
     # --- At the hospitals
@@ -199,11 +204,31 @@ class Consortium(VirtualConsortium):
         rejoin(self.agents[hospital].state, base_digest="")
 
     def erase(self, hospital: str, within: timedelta = 28 * DAY) -> str:
-        """Take a patient out of the data, run `patient erase`, and return the patient's ID."""
-        patient = self.images[hospital].replace_oldest_patient()
+        """Run `patient erase` for a patient of the training split, who stays in the data, and return the ID."""
+        erased = {patient for patients in self.erased[hospital].values() for patient in patients}
+        patient = next(patient for patient in self.images[hospital].training_patients() if patient not in erased)
+        self.images[hospital].add(1)
         with self._command(hospital) as settings:
             erase_patients(settings, Order([patient], within), lambda _: True)
+        self.erased[hospital][read_erasures(self.agents[hospital].state.ledger)[-1].name] = [patient]
         return patient
+
+    def repeat_erasure(self, hospital: str, name: str) -> None:
+        with self._command(hospital) as settings:
+            erase_patients(settings, Order(self.erased[hospital][name], 28 * DAY, repeats=name), lambda _: True)
+
+    def back_up_agent(self, hospital: str) -> dict[str, bytes]:
+        paths = (self.agents[hospital].state.root / name for name in BACKUP_FILES)
+        return {path.name: path.read_bytes() for path in paths if path.exists()}
+
+    def restore_agent(self, hospital: str, backup: dict[str, bytes]) -> None:
+        """Stop an agent, and replace its state folder by a backup."""
+        self.stop(hospital)
+        root = self.agents[hospital].state.root
+        shutil.rmtree(root)
+        root.mkdir()
+        for name, content in backup.items():
+            (root / name).write_bytes(content)
 
     @contextmanager
     def _command(self, hospital: str) -> Iterator[AgentSettings]:

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import random
-from datetime import timedelta
+from datetime import datetime, timedelta
 
-from agent.transport.erasure_request import unconfirmed_erasures
+from agent.data.patient_record import ErasureForgotten, PatientRecord
+from agent.patient.request import read_erasures
 from aggregator.resources.version import Phase
+from aggregator.store.scheduled_withdrawals import read_scheduled
+from datavector.apps.simulation.virtual_aggregator import NEVER
 from datavector.errors import AlreadyWithdrawn
 from tests.histories.consortium import DAY, HOUR, MINUTE, WEEK, Consortium, open_consortium
 from tests.histories.hospital import Training
@@ -53,7 +56,8 @@ class History:
         self.served: list[list[str]] = []
         self._departed: set[str] = set()
         self._stopped: set[str] = set()
-        self._erased: list[tuple[str, str]] = []
+        self._deadlines: dict[tuple[str, str], datetime] = {}
+        self._earlier: dict[tuple[str, str], set[Training]] = {}
         self._has_backup = self._is_restored = self._has_lost_work = False
         consortium.jobs.duration = rng.choice((timedelta(), 15 * MINUTE))
         consortium.aggregator.after_round.append(self._check_served)
@@ -63,11 +67,16 @@ class History:
         consortium = self.consortium
         for name in [*self.periods][: self.random.randint(2, len(self.periods))]:
             self._start(name)
-        events = [self.join, self.add_images, self.withdraw_or_rejoin, self.back_up_or_restore] * 2
-        events += [self.stop_or_return, self.erase, self.kill_agent, self.kill_aggregator, self.spoil_job]
+        events = [self.join, self.add_images, self.withdraw_or_rejoin, self.back_up_or_restore, self.erase] * 2
+        events += [
+            self.stop_or_return,
+            self.erase_and_restore_agent,
+            self.kill_agent,
+            self.kill_aggregator,
+            self.spoil_job,
+        ]
         for _ in range(EVENTS):
             consortium.run(self.random.choice(PAUSES))
-            self._note_erasures()
             self.served.append(sorted(served_patients(consortium)))
             event, hospital = self.random.choice(events), self.random.choice([*consortium.agents])
             print(f"{consortium.now:%j %H:%M} --- {event.__name__} {hospital}")
@@ -102,8 +111,28 @@ class History:
             self.withdrawn |= self.consortium.sent[hospital]
 
     def erase(self, hospital: str) -> None:
+        consortium = self.consortium
+        self._repeat_forgotten(hospital)
+        if consortium.sent[hospital] and hospital not in self._departed:
+            within = self.random.choice((0, 2, 28)) * DAY
+            patient = consortium.erase(hospital, within)
+            self._deadlines[hospital, patient] = consortium.now + within
+            self._earlier[hospital, patient] = {*consortium.sent[hospital]}
+
+    def erase_and_restore_agent(self, hospital: str) -> None:
+        """The agent's backup is older than an erasure. A person repeats that at the next one, or at the end."""
         if self.consortium.sent[hospital] and hospital not in self._departed:
-            self._erased.append((hospital, self.consortium.erase(hospital, self.random.choice((0 * DAY, 28 * DAY)))))
+            backup = self.consortium.back_up_agent(hospital)
+            self.erase(hospital)
+            self.consortium.run(self.random.choice(PAUSES))
+            self.consortium.restore_agent(hospital, backup)
+            self._start(hospital)
+            self.consortium.run(MINUTE)
+
+    def _repeat_forgotten(self, hospital: str) -> None:
+        state = self.consortium.agents[hospital].state
+        for request in PatientRecord.read(state).forgotten(read_erasures(state.ledger)):
+            self.consortium.repeat_erasure(hospital, request.name)
 
     def kill_agent(self, hospital: str) -> None:
         self.consortium.agents[hospital].calls_until_kill = self.random.randint(1, 8)
@@ -143,6 +172,8 @@ class History:
         consortium.jobs.fails = consortium.jobs.is_outlier = lambda _: False
         for name in sorted(self._stopped | self.periods.keys() - consortium.agents.keys()):
             self._start(name)
+        for name in consortium.agents:
+            self._repeat_forgotten(name)
         while len(self.periods) - len(self._departed) < consortium.policy.spec.trigger.min_hospitals:
             self.withdraw_or_rejoin(min(self._departed))
         members = self.periods.keys() - self._departed
@@ -151,18 +182,15 @@ class History:
             consortium.add_images(*sorted(members))
             consortium.run(max(filter(None, self.periods.values()), default=DAY) + 3 * HOUR)
         consortium.finish_updates()
-        self._note_erasures()
-        assert not self._erased, "an erasure is still open"
         self._check_served()
-        assert served_patients(consortium).keys() == members
+        served = served_patients(consortium)
+        assert served.keys() == members
+        assert len(read_scheduled(consortium.store.root)) == len(self._deadlines)
+        for (hospital, patient), earlier in self._earlier.items():
+            assert not any(patient in patients for patients in served.get(hospital, ()))
+            assert not any(patient in later.patients for later in consortium.sent[hospital] - earlier)
         exits = [error for agent in consortium.agents.values() for error in agent.errors]
-        assert all(isinstance(error, AlreadyWithdrawn) for error in exits), exits
-
-    def _note_erasures(self) -> None:
-        for hospital, patient in [*self._erased]:
-            if not unconfirmed_erasures(self.consortium.agents[hospital].state.ledger):
-                self._erased.remove((hospital, patient))
-                self.withdrawn |= {sent for sent in self.consortium.sent[hospital] if patient in sent.patients}
+        assert all(isinstance(error, AlreadyWithdrawn | ErasureForgotten) for error in exits), exits
 
     def _check_served(self) -> None:
         consortium = self.consortium
@@ -175,3 +203,6 @@ class History:
     def _check_version(self, name: str) -> None:
         trainings = self.consortium.trainings_in(self.consortium.versions[name])
         assert self.withdrawn.isdisjoint(trainings), f"{name} is given out with a withdrawn vector"
+        for training in trainings:
+            deadlines = [self._deadlines.get((training.hospital, patient), NEVER) for patient in training.patients]
+            assert self.consortium.now < min(deadlines), f"{name} is given out after an erasure's deadline"

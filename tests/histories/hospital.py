@@ -19,10 +19,8 @@ import torch
 from PIL import Image
 
 from agent.consent.review import read_index
-from agent.erasures import expect_next_run
 from agent.evaluation.evaluator import ReleaseEvaluator
 from agent.state_folder import StateFolder
-from agent.transport.erasure_request import unconfirmed_erasures
 from datavector.apps.simulation.virtual_agent import VirtualAgent
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.safetensors_io import write_tensors
@@ -70,12 +68,12 @@ class Images:
         self._count += count
         self._write()
 
-    def replace_oldest_patient(self) -> str:
-        """Remove a patient who was trained on, add another, and return the ID of the first."""
-        patient = next(patient for patient, row in self._rows.items() if row.endswith("train"))
-        self.manifest.with_name(self._rows.pop(patient).partition(",")[0]).unlink()
-        self.add(1)
-        return patient
+    def training_patients(self) -> list[str]:
+        return [patient for patient, row in self._rows.items() if row.endswith("train")]
+
+    def rename(self, patient: str, name: str) -> None:
+        self._rows[name] = self._rows.pop(patient).replace(f",{patient},", f",{name},")
+        self._write()
 
     def _write(self) -> None:
         self.manifest.write_text("\n".join(["file,label,patient,split", *self._rows.values()]))
@@ -103,14 +101,6 @@ class Hospital(VirtualAgent):
         super().__post_init__()
         self.state = StateFolder(self.settings.state)
         self._idle_run_at = None
-        self._deadlines = []
-
-    @property
-    def due_at(self):
-        """With an open erasure, an idle agent also polls daily, and at the deadline."""
-        if not (self._idle_since and self._deadlines):
-            return super().due_at
-        return min(super().due_at, max(self.wake_at, min(self._idle_since + DAY, *self._deadlines)))
 
     def notice_change(self) -> None:
         """Poll and run again as usual, since something has changed at the hospital."""
@@ -118,7 +108,6 @@ class Hospital(VirtualAgent):
 
     def step(self) -> None:
         if self._run is None and self._is_run_needless():
-            expect_next_run(self.state)
             self.wake_at += self.period
             return
         is_start = self._run is None
@@ -127,7 +116,6 @@ class Hospital(VirtualAgent):
         except Killed:
             self.wake_at = utc_now()
             return
-        self._deadlines = [request.deadline for request in unconfirmed_erasures(self.state.ledger)]
         if is_start and self._run is None:
             self._idle_run_at = utc_now()
 
@@ -135,7 +123,7 @@ class Hospital(VirtualAgent):
         """Whether a run with --once has found nothing to do, long after the last change. This only saves time."""
         changed_at = max(self.aggregator.changed_at, self._worked_at)
         was_idle = self._idle_run_at and self._idle_run_at > changed_at + DAY / 2
-        return bool(self.period and was_idle and not self._deadlines)
+        return bool(self.period and was_idle)
 
     def call(self, method, requests):
         if method == "Upload":

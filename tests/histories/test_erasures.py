@@ -1,11 +1,13 @@
-"""`patient erase` with real agents: the hospital replaces its uploads first, and then withdraws them."""
+"""`patient erase` with real agents: the uploads are replaced first, and then withdrawn."""
 
 import pytest
 
-from agent.transport.erasure_request import unconfirmed_erasures
+from aggregator.control.planning.erasures import HANDOVER
 from aggregator.resources.version import Phase
+from aggregator.store.scheduled_withdrawals import read_scheduled
 from tests.aggregator.registries.backends import KUBERNETES
 from tests.histories.consortium import DAY, HOUR, WEEK, Consortium
+from tests.histories.erasure_timing import measure
 from tests.histories.promises import revealed_groups, served_patients
 
 MONTHLY = {"trigger": {"minIntervalSeconds": 30 * 86400}}
@@ -44,13 +46,59 @@ def test_erasure_skips_the_minimum_interval_and_costs_no_day_without_a_model(new
 
 def test_deadline_revokes_the_model_if_no_cohort_replaces_it(new_consortium):
     consortium = with_model(new_consortium(expectedMembers=[*"abc"]))
-    consortium.stop("b", "c")
     consortium.erase("a", within=5 * DAY)
+    consortium.stop(*"abc")
     consortium.run(5 * DAY - HOUR)
     assert not had_a_gap(consortium)
     consortium.run(2 * HOUR)
     assert consortium.served is None
-    assert not unconfirmed_erasures(consortium.agents["a"].state.ledger)
+    assert all(erasure.withdrawn_at for erasure in read_scheduled(consortium.store.root))
+
+
+def test_agent_that_is_switched_off_loses_its_uploads_once_a_model_without_them_is_served(new_consortium):
+    consortium = with_model(new_consortium(expectedMembers=[*"abc"]))
+    consortium.erase("a")
+    consortium.stop("a")
+    consortium.finish_updates(within=5 * DAY)
+    (erasure,) = read_scheduled(consortium.store.root)
+    served_at, served = consortium.timeline[-1]
+    assert (served.hospitals, had_a_gap(consortium)) == (("b", "c"), False)
+    assert served_at + HANDOVER <= erasure.withdrawn_at < erasure.deadline
+
+
+def test_erasure_waits_at_a_gate_until_its_deadline(new_consortium):
+    consortium = with_model(new_consortium(expectedMembers=[*"abc"]))
+    consortium.edit_policy(gate={})
+    patient = consortium.erase("a", within=5 * DAY)
+    consortium.run(4 * DAY)
+    assert is_served(consortium, "a", patient)
+    assert consortium.policy.status.erasure_deadline == read_scheduled(consortium.store.root)[0].deadline
+    consortium.edit_policy(gate={"approved": consortium.policy.status.update.version, "approvedBy": "the board"})
+    consortium.run(HOUR)
+    assert (is_served(consortium, "a", patient), had_a_gap(consortium)) == (False, False)
+    assert read_scheduled(consortium.store.root)[0].withdrawn_at
+
+
+def test_no_upload_of_a_year_uses_a_patient_whom_every_export_lists(new_consortium):
+    consortium = with_model(new_consortium(expectedMembers=[*"ab"], **MONTHLY), "ab")
+    earlier = {*consortium.sent["a"]}
+    names = [consortium.erase("a")]
+    for month in range(12):
+        if month % 3 == 2:
+            names.append(f"Q{month}")
+            consortium.images["a"].rename(*names[-2:])
+        consortium.add_images(*"ab")
+        consortium.run(31 * DAY)
+    later = consortium.sent["a"] - earlier
+    assert len(later) >= 24
+    assert not any(training.patients.intersection(names) for training in later)
+    assert not had_a_gap(consortium)
+
+
+@pytest.mark.parametrize("schedule", ["nightly", "weekly"])
+@pytest.mark.parametrize("size", [3, *(pytest.param(size, marks=pytest.mark.slow) for size in (8, 20))])
+def test_one_request_costs_no_day_without_a_finished_model(size, schedule):
+    assert measure(size, schedule, "one request").days_without_model == 0
 
 
 def test_absent_hospital_loses_the_vector_that_it_retrained_from_the_patients_model(new_consortium):

@@ -94,7 +94,7 @@ HISTOGRAMS = [1] * (4 * SCORE_BINS)
 MESSAGES = {
     EntryKind.ANNOUNCEMENT: VectorInfo(
         base_digest="sha256:ab", sha256="cd", size=9, sequence=2, sample_count=30, class_counts=[20, 10],
-        start="small-1", generation=1, top_up_of=1, erases_through=1, sent_before=True,
+        start="small-1", generation=1, top_up_of=1, sent_before=True,
         training={"epochs": 12, "steps": 200, "learning_rate": 5e-5, "noise": 0.08},
     ),
     EntryKind.EVALUATION: EvaluationReport(

@@ -30,20 +30,21 @@ tests:
       - expr: group by (namespace) (ALERTS{alertname="DataVectorHospitalModelUnconfirmed", alertstate="firing"})
         eval_time: 70m
         exp_samples: [{labels: '{namespace="cut-off"}', value: 1}]
-  - name: open erasure of an agent that is gone - fires ErasureDue, unlike one that a later Pod has finished
+  - name: unconfirmed erasure of an agent that is gone - fires ErasureUnconfirmed, unlike one that a later Pod has sent
     interval: 1m
     input_series:
       - {series: 'datavector_agent_erasure_deadline_timestamp_seconds{namespace="gone", job="j"}', values: 90000x2 stale}
+      - {series: 'datavector_agent_erasure_deadline_timestamp_seconds{namespace="gone", job="j", container="fetch"}', values: NaNx90}
       - {series: 'datavector_agent_erasure_deadline_timestamp_seconds{namespace="done", job="j", pod="a"}', values: 90000x2 stale}
-      - {series: 'datavector_agent_erasure_deadline_timestamp_seconds{namespace="done", job="j", pod="b"}', values: _x20 0x2 stale}
+      - {series: 'datavector_agent_erasure_deadline_timestamp_seconds{namespace="done", job="j", pod="b"}', values: _x10 0x2 stale}
       - {series: 'datavector_agent_erasure_deadline_timestamp_seconds{namespace="unreadable", job="j"}', values: 90000x2 NaN NaN NaN NaN stale}
       - {series: 'datavector_agent_erasure_deadline_timestamp_seconds{namespace="none", job="j"}', values: 0x90}
     promql_expr_test:
-      - expr: ALERTS{alertname="DataVectorErasureDue", alertstate="firing"}
-        eval_time: 50m
+      - expr: ALERTS{alertname="DataVectorErasureUnconfirmed", alertstate="firing"}
+        eval_time: 14m
         exp_samples: []
-      - expr: group by (namespace) (ALERTS{alertname="DataVectorErasureDue", alertstate="firing"})
-        eval_time: 90m
+      - expr: group by (namespace) (ALERTS{alertname="DataVectorErasureUnconfirmed", alertstate="firing"})
+        eval_time: 3d
         exp_samples: [{labels: '{namespace="gone"}', value: 1}, {labels: '{namespace="unreadable"}', value: 1}]
   - name: model that stays lost across a restart - fires ServerLostModel, unlike a replaced one or a wait for the first
     interval: 1m

@@ -9,10 +9,12 @@ from itertools import groupby
 
 import pytest
 
+from agent.data.patient_record import PatientRecord
+from agent.patient.request import read_erasures
 from agent.state_folder import StateFolder
-from agent.transport.erasure_request import read_erasures
 from aggregator.resources.update import Outcome, StepName
 from aggregator.resources.version import Phase, newest_served
+from aggregator.store.scheduled_withdrawals import read_scheduled
 from tests.integration.processes import Aggregator, until
 from tests.integration.two_years import DIRECT
 from tests.released.deployment import EVALUATOR, Command, Deployment, json_lines
@@ -28,7 +30,9 @@ def pin(recorded: Deployment) -> str:
 
 
 def without_advice(records: list[dict]) -> list[dict]:
-    return [{key: record[key] for key in record.keys() - {"missing", "left_to_people"}} for record in records]
+    return [
+        {key: record[key] for key in record.keys() - {"missing", "left_to_people", "received"}} for record in records
+    ]
 
 
 @contextmanager
@@ -80,6 +84,17 @@ def test_erasures_keep_their_state_and_deadline(recorded: Deployment):
     address = recorded.start_aggregator().address
     recorded.run_hospital("north", address, "agent", "--once", pin(recorded)).succeed()  # migrates the state folder
     assert_unchanged("north")
+    scheduled = {erasure.name: erasure for erasure in read_scheduled(recorded.folder / "site/store")}
+    for (record,) in before["north"].values():
+        assert f"{scheduled[record['name']].deadline:%Y-%m-%dT%H:%M:%SZ}" == record["deadline"]
+        assert bool(scheduled[record["name"]].withdrawn_at) == record["is_complete"]
+
+
+def test_erased_patients_are_excluded_whatever_the_next_export_says(recorded: Deployment):
+    for hospital, patients in json.loads((recorded.folder / "erasures.json").read_text()).items():
+        assert all(recorded.look_up(hospital, patient)["is_erased"] for patient in patients)
+        exclusions = PatientRecord.read(StateFolder(recorded.folder / hospital / "state")).exclusions
+        assert sum(bool(exclusion.images) for exclusion in exclusions) == len(patients)
 
 
 def test_consortium_moves_to_its_successor_while_every_request_succeeds(recorded: Deployment):
@@ -126,11 +141,13 @@ def test_consortium_moves_to_its_successor_while_every_request_succeeds(recorded
         assert len(aggregator.versions().keys() - earlier_versions) == 2
         assert aggregator.versions()[update.version].hospitals == ("north", "south")
 
-        # The agents then complete their erasures, which revokes the old model.
+        # Once the hospitals have moved on too, the erasures revoke the old model.
         until(lambda: answers[-1] == update.version, "the server to switch")
         connect_all()
         connect_all()
         until(lambda: aggregator.versions()[old.name].status.phase is Phase.REVOKED, "the revocation")
+        until(lambda: all(erasure.withdrawn_at for erasure in read_scheduled(recorded.folder / "site/store")), "both")
+        connect_all()
         answered = len(answers)
         until(lambda: len(answers) > answered + 10, "further requests")
 

@@ -20,11 +20,13 @@ if __name__ == "__main__":
     from tests.harness.forking import fork_merge_jobs
 
     if "agent" in sys.argv:
-        from agent import erasures
         from agent.consent import guard
 
-        erasures.HANDOVER_SECONDS = 0  # the test waits for its server itself
         guard.SECOND_LOOK_SECONDS = 0  # no export runs beside these tests
+    if "aggregator" in sys.argv:
+        from aggregator.control.planning import erasures
+
+        erasures.HANDOVER /= 12  # the server of these tests loads a tiny model
     if "upgrade" in sys.argv:
         from datavector.base_creation import upgrade
         from tests.files.graph_cache import write_graph_cached

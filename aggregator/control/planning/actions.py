@@ -13,6 +13,7 @@ from aggregator.resources.policy import MergePolicy
 from aggregator.resources.update import UpdateStatus
 from aggregator.resources.vector import DataVector
 from aggregator.resources.version import ModelVersion
+from aggregator.store.scheduled_withdrawals import ScheduledWithdrawal
 
 
 class Action:
@@ -84,6 +85,16 @@ class EraseBlob(Action):
     """Delete a vector's file, and then save `vector`. The planner has marked it as erased, but has not saved it yet."""
 
     vector: DataVector
+
+
+@dataclass(frozen=True)
+class SaveErasure(Action):
+    erasure: ScheduledWithdrawal
+
+
+@dataclass(frozen=True)
+class CarryOutErasure(Action):
+    erasure: ScheduledWithdrawal
 
 
 @dataclass(frozen=True)

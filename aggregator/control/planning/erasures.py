@@ -1,83 +1,69 @@
 """Erasures: a hospital removes a patient from the models without interrupting service.
 
-A withdrawal revokes every model with the withdrawn vectors, so the hospital replaces them first. It uploads a first
-vector with a *mark*, a number n, which means "I will withdraw my vectors up to sequence number n". Those vectors are
-*listed*. An update builds a model without them, and the agent withdraws them once they are no longer *needed*, or at
-its own deadline. After a change of base model, any first vector serves as the replacement.
+A withdrawal revokes every model with the withdrawn vectors. So the hospital schedules it, and an update first builds a
+model without the listed vectors. They are withdrawn once no model with them is in use, or else at the deadline.
+
+Tests: tests/aggregator/receiver/test_erasures.py, tests/histories/test_erasures.py.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Set
-from datetime import datetime
+from datetime import datetime, timedelta
+from typing import NamedTuple
 
-from aggregator.control.planning.vector_index import VectorIndex
-from aggregator.resources.common import UNIX_EPOCH
-from aggregator.resources.policy import MergePolicy
-from aggregator.resources.version import SERVED, ModelVersion, Phase, newest_served
-from aggregator.store.updates import AgentStatus
+from aggregator.control.planning.actions import Action, CarryOutErasure, SaveErasure, WakeAt
+from aggregator.control.planning.policy_state import PolicyState
+from aggregator.control.planning.snapshot import Snapshot
+from aggregator.resources.version import SERVED, ModelVersion, Phase, served_by_policy
+from aggregator.store.scheduled_withdrawals import ScheduledWithdrawal
 
-
-def listed_vectors(vectors: VectorIndex, marks: Mapping[str, int]) -> dict[str, set[str]]:
-    """Return, by hospital, the names of the listed vectors that have a usable replacement and are not withdrawn yet."""
-    last_listed = {
-        vector.spec.hospital: marks[vector.name]
-        for vector in vectors.oldest_first
-        if vector.name in marks and vector.is_usable
-    }
-    listed: dict[str, set[str]] = {}
-    for vector in vectors.oldest_first:
-        if vector.spec.sequence <= last_listed.get(vector.spec.hospital, 0):
-            listed.setdefault(vector.spec.hospital, set()).add(vector.name)
-    return listed
+HANDOVER = timedelta(minutes=2)  # for servers to fetch and load the replacement
 
 
-def needed_vectors(
-    hospital: str,
-    policy: MergePolicy,
-    versions: Collection[ModelVersion],
-    agents: Mapping[str, AgentStatus],
-    now: datetime,
-) -> Iterator[tuple[str, str]]:
-    """Yield (base model digest, vector's SHA-256) for each vector of `hospital` that is part of a model still in use.
+class Followers(NamedTuple):
+    """The hospitals that may still be serving a model with listed vectors, and how long they have to move on."""
 
-    A model is in use if the aggregator serves it, or if some hospital may still be serving a copy of it.
-    """
-    served = newest_served(versions)
-    held_names = {name for agent in agents.values() for name in agent.releases}
-    for version in (version for version in versions if version is served or version.name in held_names):
-        for entry in (entry for entry in version.spec.inputs if entry.hospital == hospital):
-            if version is served or awaited_followers({entry.data_vector}, policy, versions, agents, now):
-                yield version.spec.base_model_ref, entry.digest.removeprefix("sha256:")
+    hospitals: set[str]
+    until: datetime
 
 
-def awaited_followers(
-    names: Set[str],
-    policy: MergePolicy,
-    versions: Collection[ModelVersion],
-    agents: Mapping[str, AgentStatus],
-    now: datetime,
-) -> set[str]:
-    """Return the hospitals that may still be serving a model that contains one of the vectors in `names`.
+def plan_erasure(erasure: ScheduledWithdrawal, snapshot: Snapshot, now: datetime) -> Action:
+    """Return the next action for a request that is not carried out yet."""
+    is_released = any(map(erasure.is_in, filter(_may_be_in_use, snapshot.versions)))
+    if now >= erasure.deadline or not is_released:
+        return CarryOutErasure(erasure)
+    if any(map(erasure.is_in, served_by_policy(snapshot.versions).values())):
+        return WakeAt(erasure.deadline)
+    by_policy = (awaited_followers(erasure, state, now) for state in snapshot.policy_states.values())
+    if waits := [followers.until for followers in by_policy if followers.hospitals]:
+        return WakeAt(min(erasure.deadline, *waits))
+    if erasure.unneeded_at is None:
+        return SaveErasure(erasure.model_copy(update={"unneeded_at": now}))
+    due_at = min(erasure.deadline, erasure.unneeded_at + HANDOVER)
+    return CarryOutErasure(erasure) if now >= due_at else WakeAt(due_at)
 
-    Withdrawing those vectors would revoke that model, so these hospitals get time to switch to a newer one. The result
-    is empty once a newer model without the vectors has been served for `generations.max_wait`.
-    """
-    unrevoked = [version for version in versions if version.status.phase is not Phase.REVOKED]
-    ready_at = {version.name: version.status.ready_at for version in unrevoked if version.status.ready_at}
-    containing = {version.name for version in unrevoked if names & version.vector_names} & ready_at.keys()
-    first_ready_at = min((ready_at[name] for name in containing), default=now)
-    replaced_at = (
-        max(ready_at[version.name], version.condition(SERVED).last_transition_time)
-        for version in unrevoked
-        if version.name not in containing and ready_at.get(version.name, UNIX_EPOCH) > first_ready_at
-        if _was_served(version)
-    )
-    if any(time + policy.spec.generations.max_wait <= now for time in replaced_at):
-        return set()
-    return {hospital for hospital, agent in agents.items() if not containing.isdisjoint(agent.releases)}
+
+def awaited_followers(erasure: ScheduledWithdrawal, state: PolicyState, now: datetime) -> Followers:
+    """Hospitals have `generations.waitSeconds`, from when a newer model without the listed vectors is served."""
+    merges = [*filter(_may_be_in_use, state.merges)]
+    holding = [version.name for version in merges if erasure.is_in(version)]
+    later = merges[merges.index(state.by_name[holding[0]]) :] if holding else []
+    replacements = (version for version in later if version.name not in holding and _was_served(version))
+    replaced_at = min(map(_served_since, replacements), default=None)
+    until = replaced_at + state.policy.spec.generations.max_wait if replaced_at else erasure.deadline
+    hospitals = {name for name, agent in state.agents.items() if now < until and {*holding} & {*agent.releases}}
+    return Followers(hospitals, until)
+
+
+def _may_be_in_use(version: ModelVersion) -> bool:
+    return version.status.ready_at is not None and version.status.phase is not Phase.REVOKED
 
 
 def _was_served(version: ModelVersion) -> bool:
     """Whether a version is served, or probably was. A Superseded version's status no longer says so."""
     return version.is_served or (version.status.phase is Phase.SUPERSEDED and version.status.is_last)
+
+
+def _served_since(version: ModelVersion) -> datetime:
+    passed_gate_at = version.condition(SERVED).last_transition_time
+    return max(version.status.ready_at or passed_gate_at, passed_gate_at)

@@ -13,7 +13,6 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Collection, Iterable, Mapping
 
-from aggregator.control.planning.erasures import listed_vectors
 from aggregator.control.planning.policy_state import PolicyState
 from aggregator.control.planning.vector_index import by_hospital
 from aggregator.resources.common import Metadata
@@ -38,7 +37,8 @@ def first_slots(state: PolicyState) -> Mapping[str, DataVector]:
     newest = state.newest_merge
     if newest is None or with_new_data(state, newest):
         return state.first_vectors
-    usable = {name: vector for name, vector in _merged_first_vectors(state, newest).items() if vector.is_usable}
+    merged = _merged_first_vectors(state, newest)
+    usable = {name: vector for name, vector in merged.items() if vector.is_usable and not state.is_listed(vector)}
     is_intact = usable.keys() == {entry.hospital for entry in newest.summed_inputs}
     return usable if is_intact else state.first_vectors
 
@@ -48,9 +48,9 @@ def retrained_slots(state: PolicyState, parent: ModelVersion) -> Mapping[str, Da
 
     Once `parent` is free of an erasure's listed vectors, nothing that depends on them may come back in.
     """
-    listed = set[str]().union(*listed_vectors(state.vectors, state.marks).values()) - parent.vector_names
+    erasures = [erasure for erasure in state.erasures if not erasure.is_in(parent)]
     unrevoked = (version for version in state.versions if version.status.phase is not Phase.REVOKED)
-    starts = {version.name for version in unrevoked if listed.isdisjoint(version.vector_names)}
+    starts = {version.name for version in unrevoked if not any(erasure.is_in(version) for erasure in erasures)}
     hospitals = set(parent.hospitals)
     return by_hospital(
         vector
@@ -58,7 +58,7 @@ def retrained_slots(state: PolicyState, parent: ModelVersion) -> Mapping[str, Da
         if vector.spec.generation == parent.spec.generation + 1
         and vector.spec.start in starts
         and vector.spec.hospital in hospitals
-        and vector.name not in listed
+        and not state.is_listed(vector)
     )
 
 

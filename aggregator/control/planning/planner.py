@@ -15,6 +15,7 @@ from collections.abc import Callable, Collection, Iterator
 from datetime import datetime
 
 from aggregator.control.planning.actions import Action, Fail, RecordReleases, RunJob, SaveStatus, StopJob, WakeAt
+from aggregator.control.planning.erasures import plan_erasure
 from aggregator.control.planning.input_status import same_readiness, with_base_model_status, with_vector_status
 from aggregator.control.planning.policy_state import PolicyState
 from aggregator.control.planning.retention import plan_file_removal
@@ -63,13 +64,13 @@ def plan_round(snapshot: Snapshot, now: datetime, *, failed_scopes: Collection[s
             return {STATUS_SCOPE: status_changes}
 
     # 3. Erase the evaluation results that hospitals have withdrawn. A restore may bring them back.
-    erasures: dict[str, list[Action]] = {}
+    deletions: dict[str, list[Action]] = {}
     for scope, action in _plan_result_erasures(snapshot, now):
         # Results withdrawn from two versions can both make the same model need manual approval. Plan that only once.
-        if scope not in failed_scopes and [action] not in erasures.values():
-            erasures[scope] = [action]
-    if erasures:
-        return erasures
+        if scope not in failed_scopes and [action] not in deletions.values():
+            deletions[scope] = [action]
+    if deletions:
+        return deletions
 
     # 4. Stop unneeded jobs and erase unneeded files, to free space for new merges. Skip that if a policy's actions have
     # just failed, because that policy may still need the files.
@@ -83,6 +84,10 @@ def plan_round(snapshot: Snapshot, now: datetime, *, failed_scopes: Collection[s
         plan[name] = [] if name in failed_scopes else _plan_safely(plan_versions, state, now)
         if all(isinstance(action, WakeAt) for action in plan[name]):
             plan[update_scope(name)] = _plan_safely(plan_update, state, now)
+
+    # 6. Carry out the erasures whose uploads nobody needs any more, or whose deadline has come.
+    for erasure in snapshot.erasures:
+        plan[f"the erasure {erasure.name} of {erasure.hospital}"] = [plan_erasure(erasure, snapshot, now)]
     return {scope: actions for scope, actions in plan.items() if scope not in failed_scopes}
 
 

@@ -20,6 +20,7 @@ from aggregator.resources.update import UpdateStatus
 from aggregator.resources.vector import DataVector
 from aggregator.resources.version import ModelVersion, Phase, newest_served
 from aggregator.store.restore_hold import RestoreHold
+from aggregator.store.scheduled_withdrawals import ScheduledWithdrawal
 from aggregator.store.updates import AgentStatus
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.training_recipe import DEFAULT_RECIPE
@@ -40,7 +41,7 @@ class PolicyState:
         presumed_merged: The digests of the vectors that were sent before a restore.
         preceding_versions: The Pending versions of the policies whose names sort before this one's.
         withdrawn_hospitals: The hospitals that have withdrawn, and have no vector with consent for any base model.
-        marks: The marks of erasures' replacements, by vector name.
+        erasures: Those of any policy that are not carried out yet.
         replay_grace_until: After a long outage, hospitals have until then to repeat their withdrawals.
         reports: The reports of finished jobs.
         evaluators: The hospitals that have evaluated each Ready version.
@@ -62,7 +63,7 @@ class PolicyState:
     preceding_versions: tuple[ModelVersion, ...] = ()
     agents: Mapping[str, AgentStatus] = field(default_factory=dict)
     withdrawn_hospitals: frozenset[str] = frozenset()
-    marks: Mapping[str, int] = field(default_factory=dict)
+    erasures: tuple[ScheduledWithdrawal, ...] = ()
     hold: RestoreHold = field(default_factory=RestoreHold)
     replay_grace_until: datetime = UNIX_EPOCH
     reports: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
@@ -194,7 +195,16 @@ class PolicyState:
     @cached_property
     def first_vectors(self) -> Mapping[str, DataVector]:
         """Each hospital's newest first vector that can be merged."""
-        return by_hospital(vector for vector in self.vectors.usable if not vector.spec.start)
+        unlisted = (vector for vector in self.vectors.usable if not self.is_listed(vector))
+        return by_hospital(vector for vector in unlisted if not vector.spec.start)
+
+    def is_listed(self, vector: DataVector) -> bool:
+        spec = vector.spec
+        return any(erasure.lists(spec.hospital, spec.base_model_ref, spec.artifact.digest) for erasure in self.erasures)
+
+    def erasure_deadline(self, version: ModelVersion | None) -> datetime | None:
+        """Return when an erasure revokes a version at the latest; None if it holds no listed vector."""
+        return min((erasure.deadline for erasure in self.erasures if version and erasure.is_in(version)), default=None)
 
     @cached_property
     def awaited_after_restore(self) -> frozenset[str]:

@@ -15,7 +15,7 @@ def mark_withdrawn(vector: DataVector, now: datetime) -> DataVector:
     if not vector.has_consent:
         return vector
     spec = vector.spec.model_copy(update={"consent": Consent.WITHDRAWN})
-    return vector.model_copy(update={"spec": spec}).with_status(withdrawn_at=now)
+    return vector.model_copy(update={"spec": spec}).with_status(withdrawn_at=vector.status.withdrawn_at or now)
 
 
 def revoke_affected(withdrawn: Collection[str], versions: Iterable[ModelVersion], now: datetime) -> list[ModelVersion]:

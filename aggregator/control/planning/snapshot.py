@@ -16,6 +16,7 @@ from aggregator.resources.vector import DataVector
 from aggregator.resources.version import ModelVersion, Phase, served_by_policy
 from aggregator.store.files import find_bases
 from aggregator.store.restore_hold import RestoreHold
+from aggregator.store.scheduled_withdrawals import ScheduledWithdrawal
 from datavector.artifacts.base_model import BaseModelFolder
 
 
@@ -36,6 +37,7 @@ class Snapshot:
         file_sizes: {vector name: file size in bytes, or None if there is no file}. A vector is listed only if its
             status has no `stored_at` time yet, or if its file has disappeared.
         hold: Whose withdrawals have yet to arrive after a restore.
+        erasures: Those that are not carried out yet.
         unrecorded_releases: The versions that became Ready, but are missing from the store's record of all merges.
         on_disk: The names of the versions with any files in the store.
         releases: The names of the versions whose files for clients are complete.
@@ -57,6 +59,7 @@ class Snapshot:
     bases: Mapping[str, BaseModelFolder] = field(default_factory=dict)
     file_sizes: Mapping[str, int | None] = field(default_factory=dict)
     hold: RestoreHold = field(default_factory=RestoreHold)
+    erasures: tuple[ScheduledWithdrawal, ...] = ()
     unrecorded_releases: tuple[ModelVersion, ...] = ()
     on_disk: Collection[str] = ()
     releases: Collection[str] = ()

@@ -9,7 +9,6 @@ from __future__ import annotations
 import json
 from datetime import datetime, timedelta
 
-from aggregator.control.planning.erasures import listed_vectors
 from aggregator.control.planning.merges import with_new_data
 from aggregator.control.planning.policy_state import PolicyState
 from aggregator.resources.common import discard_future
@@ -53,7 +52,7 @@ def reason_to_merge(state: PolicyState) -> UpdateReason | None:
         return UpdateReason.NEW_BASE_MODEL if state.merges else UpdateReason.FIRST_MODEL
     if reason := _why_unusable(newest):
         return reason
-    if _is_listed(state, newest):
+    if state.erasure_deadline(newest):
         return UpdateReason.ERASURE
     accounted_for = {vector.name for vector in state.vectors if vector.is_usable or vector.status.erased_at}
     if any(entry.data_vector not in accounted_for for entry in newest.summed_inputs):
@@ -86,9 +85,17 @@ def _reason_to_restart(state: PolicyState, update: UpdateStatus) -> UpdateReason
     version = state.by_name.get(update.version)
     if version is None:
         return UpdateReason.ADMIN_ACTION
-    # One erasure does not restart another's update, or a series of them would let none finish.
-    is_erasure_due = update.reason is not UpdateReason.ERASURE and _is_listed(state, version)
-    return _why_unusable(version) or (UpdateReason.ERASURE if is_erasure_due else None)
+    return _why_unusable(version) or (UpdateReason.ERASURE if _has_urgent_erasure(state, version) else None)
+
+
+def _has_urgent_erasure(state: PolicyState, version: ModelVersion) -> bool:
+    """Whether a running update's merge holds listed vectors, and no earlier deadline depends on that update.
+
+    Without that exception, a series of erasures would let no update finish.
+    """
+    deadline = state.erasure_deadline(version)
+    served_until = state.erasure_deadline(state.served)
+    return deadline is not None and not (served_until and served_until < deadline)
 
 
 def _why_unusable(version: ModelVersion) -> UpdateReason | None:
@@ -106,10 +113,6 @@ def _has_admin_acted(state: PolicyState) -> bool:
     has_deleted_failure = update.failed_version is not None and update.failed_version not in state.by_name
     has_accepted_vector = not set(choices.accepted).issubset(update.choices.accepted)
     return has_deleted_failure or has_accepted_vector or choices.settings != update.choices.settings
-
-
-def _is_listed(state: PolicyState, version: ModelVersion) -> bool:
-    return any(names & version.vector_names for names in listed_vectors(state.vectors, state.marks).values())
 
 
 def _has_same_data(state: PolicyState, version: ModelVersion) -> bool:

@@ -164,6 +164,8 @@ def _advance_pending(version: ModelVersion, state: PolicyState, now: datetime) -
     """Run a Pending version's job or, once that has finished, save the outcome."""
     if state.update is None or version.name != state.update.pending_version:
         return [supersede(version, "its update no longer needs it", now)]
+    if state.erasure_deadline(version) and not version.spec.start:
+        return [supersede(version, "an erasure lists one of its vectors", now)]
     report = state.reports.get(version.name)
     if report is None:
         return _run_job_when_due(version, state, now)

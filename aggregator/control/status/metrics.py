@@ -56,6 +56,10 @@ class ReconcileMetrics:
             "step",
         )
         self._served = policy_gauge("datavector_policy_served", "1 if a version of the policy is served, otherwise 0.")
+        self._erasure_deadline = policy_gauge(
+            "datavector_erasure_deadline_timestamp_seconds",
+            "Unix time at which an erasure revokes a policy's served version; absent if none does.",
+        )
         self._at_gate = policy_gauge(
             "datavector_versions_at_gate",
             "1 if a policy's newest model is held back, for approval (person) or for evaluation results (figures).",
@@ -95,6 +99,8 @@ class ReconcileMetrics:
 
     def _set_status_gauges(self, policy: MergePolicy) -> None:
         self._served.labels(policy.name).set(policy.status.served_version is not None)
+        if deadline := policy.status.erasure_deadline:
+            self._erasure_deadline.labels(policy.name).set(deadline.timestamp())
         for condition in troubles(policy):
             # The hold after a restore withholds a suspended policy's model too.
             if not policy.spec.suspend or condition.type == CONSENT_CONFIRMED:

@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterator
 from datetime import datetime
 from types import MappingProxyType
 
-from aggregator.control.planning.erasures import awaited_followers, listed_vectors
+from aggregator.control.planning.erasures import awaited_followers
 from aggregator.control.planning.input_status import QUARANTINE_REMEDY
 from aggregator.control.planning.policy_state import PolicyState
 from aggregator.control.planning.steps import keeping_images, top_up_hospitals
@@ -113,6 +113,7 @@ def with_policy_status(
         latest_version=latest.name if latest else None,
         served_version=served.name if served else None,
         next_update=due,
+        erasure_deadline=state.erasure_deadline(state.served),
         keeping_images=tuple(sorted(keeping_images(state, is_interval_running=due.not_before is not None))),
         cohort_size=state.cohort_size,
         top_up_hospitals=tuple(sorted(top_up_hospitals(state))),
@@ -166,14 +167,14 @@ def _describe_failures(state: PolicyState) -> str:
 
 
 def _describe_erasures(state: PolicyState, now: datetime) -> Iterator[str]:
-    for hospital, listed in sorted(listed_vectors(state.vectors, state.marks).items()):
-        if state.served and listed & state.served.vector_names:
+    for erasure in state.erasures:
+        if state.served and erasure.is_in(state.served):
             wait = "a model without its old vectors to be served"
-        elif followers := awaited_followers(listed, state.policy, state.versions, state.agents, now):
+        elif followers := awaited_followers(erasure, state, now).hospitals:
             wait = f"{format_list(sorted(followers), MAX_NAMES_IN_MESSAGE)} to move on to the new model"
         else:
-            wait = "its agent to withdraw the old vectors"
-        yield f"the erasure of {hospital} waits for {wait}"
+            continue
+        yield f"an erasure of {erasure.hospital} waits for {wait}, until {erasure.deadline:%Y-%m-%d %H:%M}Z"
 
 
 def format_score(score: Score) -> str:

@@ -18,9 +18,9 @@ from datetime import datetime, timedelta
 from pathlib import Path
 from typing import Any
 
-from agent.erasures import repeat_withdrawals
 from agent.metrics import Metrics
 from agent.participant import Loop, Participant
+from agent.patient.scheduling import repeat_withdrawals
 from agent.runtime import Agent
 from agent.settings import AgentSettings
 from agent.state_folder import StateFolder

@@ -65,7 +65,7 @@ class DescribeReply(_message.Message):
     def __init__(self, hospital: _Optional[str] = ..., policies: _Optional[_Iterable[_Union[PolicyInfo, _Mapping]]] = ...) -> None: ...
 
 class PolicyInfo(_message.Message):
-    __slots__ = ("name", "base_digest", "base_files", "waiting_for", "ready_version", "last_sequence", "next_update", "last_vector")
+    __slots__ = ("name", "base_digest", "base_files", "waiting_for", "ready_version", "last_sequence", "next_update", "last_vector", "account")
     NAME_FIELD_NUMBER: _ClassVar[int]
     BASE_DIGEST_FIELD_NUMBER: _ClassVar[int]
     BASE_FILES_FIELD_NUMBER: _ClassVar[int]
@@ -74,6 +74,7 @@ class PolicyInfo(_message.Message):
     LAST_SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     NEXT_UPDATE_FIELD_NUMBER: _ClassVar[int]
     LAST_VECTOR_FIELD_NUMBER: _ClassVar[int]
+    ACCOUNT_FIELD_NUMBER: _ClassVar[int]
     name: str
     base_digest: str
     base_files: _containers.RepeatedCompositeFieldContainer[FileInfo]
@@ -82,7 +83,8 @@ class PolicyInfo(_message.Message):
     last_sequence: int
     next_update: NextUpdate
     last_vector: VectorInfo
-    def __init__(self, name: _Optional[str] = ..., base_digest: _Optional[str] = ..., base_files: _Optional[_Iterable[_Union[FileInfo, _Mapping]]] = ..., waiting_for: _Optional[str] = ..., ready_version: _Optional[str] = ..., last_sequence: _Optional[int] = ..., next_update: _Optional[_Union[NextUpdate, _Mapping]] = ..., last_vector: _Optional[_Union[VectorInfo, _Mapping]] = ...) -> None: ...
+    account: Account
+    def __init__(self, name: _Optional[str] = ..., base_digest: _Optional[str] = ..., base_files: _Optional[_Iterable[_Union[FileInfo, _Mapping]]] = ..., waiting_for: _Optional[str] = ..., ready_version: _Optional[str] = ..., last_sequence: _Optional[int] = ..., next_update: _Optional[_Union[NextUpdate, _Mapping]] = ..., last_vector: _Optional[_Union[VectorInfo, _Mapping]] = ..., account: _Optional[_Union[Account, _Mapping]] = ...) -> None: ...
 
 class NextUpdate(_message.Message):
     __slots__ = ("number", "new_images_wait", "is_paced", "not_before")
@@ -117,7 +119,7 @@ class Chunk(_message.Message):
     def __init__(self, data: _Optional[bytes] = ...) -> None: ...
 
 class VectorInfo(_message.Message):
-    __slots__ = ("base_digest", "sha256", "size", "sequence", "sample_count", "class_counts", "start", "generation", "top_up_of", "erases_through", "training", "sent_before")
+    __slots__ = ("base_digest", "sha256", "size", "sequence", "sample_count", "class_counts", "start", "generation", "top_up_of", "training", "sent_before")
     BASE_DIGEST_FIELD_NUMBER: _ClassVar[int]
     SHA256_FIELD_NUMBER: _ClassVar[int]
     SIZE_FIELD_NUMBER: _ClassVar[int]
@@ -127,7 +129,6 @@ class VectorInfo(_message.Message):
     START_FIELD_NUMBER: _ClassVar[int]
     GENERATION_FIELD_NUMBER: _ClassVar[int]
     TOP_UP_OF_FIELD_NUMBER: _ClassVar[int]
-    ERASES_THROUGH_FIELD_NUMBER: _ClassVar[int]
     TRAINING_FIELD_NUMBER: _ClassVar[int]
     SENT_BEFORE_FIELD_NUMBER: _ClassVar[int]
     base_digest: str
@@ -139,10 +140,9 @@ class VectorInfo(_message.Message):
     start: str
     generation: int
     top_up_of: int
-    erases_through: int
     training: Training
     sent_before: bool
-    def __init__(self, base_digest: _Optional[str] = ..., sha256: _Optional[str] = ..., size: _Optional[int] = ..., sequence: _Optional[int] = ..., sample_count: _Optional[int] = ..., class_counts: _Optional[_Iterable[int]] = ..., start: _Optional[str] = ..., generation: _Optional[int] = ..., top_up_of: _Optional[int] = ..., erases_through: _Optional[int] = ..., training: _Optional[_Union[Training, _Mapping]] = ..., sent_before: bool = ...) -> None: ...
+    def __init__(self, base_digest: _Optional[str] = ..., sha256: _Optional[str] = ..., size: _Optional[int] = ..., sequence: _Optional[int] = ..., sample_count: _Optional[int] = ..., class_counts: _Optional[_Iterable[int]] = ..., start: _Optional[str] = ..., generation: _Optional[int] = ..., top_up_of: _Optional[int] = ..., training: _Optional[_Union[Training, _Mapping]] = ..., sent_before: bool = ...) -> None: ...
 
 class Training(_message.Message):
     __slots__ = ("epochs", "steps", "learning_rate", "noise")
@@ -199,7 +199,7 @@ class UploadReply(_message.Message):
     def __init__(self, vector: _Optional[str] = ...) -> None: ...
 
 class WithdrawRequest(_message.Message):
-    __slots__ = ("base_digest", "reason", "sent", "only_sent", "preview", "results", "base_digests")
+    __slots__ = ("base_digest", "reason", "sent", "only_sent", "preview", "results", "base_digests", "erasures")
     BASE_DIGEST_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
     SENT_FIELD_NUMBER: _ClassVar[int]
@@ -207,6 +207,7 @@ class WithdrawRequest(_message.Message):
     PREVIEW_FIELD_NUMBER: _ClassVar[int]
     RESULTS_FIELD_NUMBER: _ClassVar[int]
     BASE_DIGESTS_FIELD_NUMBER: _ClassVar[int]
+    ERASURES_FIELD_NUMBER: _ClassVar[int]
     base_digest: str
     reason: str
     sent: _containers.RepeatedCompositeFieldContainer[SentVector]
@@ -214,7 +215,48 @@ class WithdrawRequest(_message.Message):
     preview: bool
     results: _containers.RepeatedScalarFieldContainer[str]
     base_digests: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, base_digest: _Optional[str] = ..., reason: _Optional[str] = ..., sent: _Optional[_Iterable[_Union[SentVector, _Mapping]]] = ..., only_sent: bool = ..., preview: bool = ..., results: _Optional[_Iterable[str]] = ..., base_digests: _Optional[_Iterable[str]] = ...) -> None: ...
+    erasures: _containers.RepeatedCompositeFieldContainer[Erasure]
+    def __init__(self, base_digest: _Optional[str] = ..., reason: _Optional[str] = ..., sent: _Optional[_Iterable[_Union[SentVector, _Mapping]]] = ..., only_sent: bool = ..., preview: bool = ..., results: _Optional[_Iterable[str]] = ..., base_digests: _Optional[_Iterable[str]] = ..., erasures: _Optional[_Iterable[_Union[Erasure, _Mapping]]] = ...) -> None: ...
+
+class Erasure(_message.Message):
+    __slots__ = ("name", "requested", "deadline", "base_digests", "vectors", "results", "withdrawn", "revoked_versions")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    REQUESTED_FIELD_NUMBER: _ClassVar[int]
+    DEADLINE_FIELD_NUMBER: _ClassVar[int]
+    BASE_DIGESTS_FIELD_NUMBER: _ClassVar[int]
+    VECTORS_FIELD_NUMBER: _ClassVar[int]
+    RESULTS_FIELD_NUMBER: _ClassVar[int]
+    WITHDRAWN_FIELD_NUMBER: _ClassVar[int]
+    REVOKED_VERSIONS_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    requested: int
+    deadline: int
+    base_digests: _containers.RepeatedScalarFieldContainer[str]
+    vectors: _containers.RepeatedCompositeFieldContainer[SentVector]
+    results: _containers.RepeatedScalarFieldContainer[str]
+    withdrawn: int
+    revoked_versions: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, name: _Optional[str] = ..., requested: _Optional[int] = ..., deadline: _Optional[int] = ..., base_digests: _Optional[_Iterable[str]] = ..., vectors: _Optional[_Iterable[_Union[SentVector, _Mapping]]] = ..., results: _Optional[_Iterable[str]] = ..., withdrawn: _Optional[int] = ..., revoked_versions: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class Account(_message.Message):
+    __slots__ = ("erasures", "vectors", "results", "base_digests")
+    ERASURES_FIELD_NUMBER: _ClassVar[int]
+    VECTORS_FIELD_NUMBER: _ClassVar[int]
+    RESULTS_FIELD_NUMBER: _ClassVar[int]
+    BASE_DIGESTS_FIELD_NUMBER: _ClassVar[int]
+    erasures: _containers.RepeatedCompositeFieldContainer[Erasure]
+    vectors: _containers.RepeatedCompositeFieldContainer[SentVector]
+    results: _containers.RepeatedCompositeFieldContainer[SentResults]
+    base_digests: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, erasures: _Optional[_Iterable[_Union[Erasure, _Mapping]]] = ..., vectors: _Optional[_Iterable[_Union[SentVector, _Mapping]]] = ..., results: _Optional[_Iterable[_Union[SentResults, _Mapping]]] = ..., base_digests: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class SentResults(_message.Message):
+    __slots__ = ("base_digest", "version")
+    BASE_DIGEST_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
+    base_digest: str
+    version: str
+    def __init__(self, base_digest: _Optional[str] = ..., version: _Optional[str] = ...) -> None: ...
 
 class SentVector(_message.Message):
     __slots__ = ("base_digest", "sha256")
@@ -225,18 +267,20 @@ class SentVector(_message.Message):
     def __init__(self, base_digest: _Optional[str] = ..., sha256: _Optional[str] = ...) -> None: ...
 
 class WithdrawReply(_message.Message):
-    __slots__ = ("vectors", "revoked_versions", "results", "withdraws_results", "lost_models")
+    __slots__ = ("vectors", "revoked_versions", "results", "lost_models", "lose_thresholds", "account")
     VECTORS_FIELD_NUMBER: _ClassVar[int]
     REVOKED_VERSIONS_FIELD_NUMBER: _ClassVar[int]
     RESULTS_FIELD_NUMBER: _ClassVar[int]
-    WITHDRAWS_RESULTS_FIELD_NUMBER: _ClassVar[int]
     LOST_MODELS_FIELD_NUMBER: _ClassVar[int]
+    LOSE_THRESHOLDS_FIELD_NUMBER: _ClassVar[int]
+    ACCOUNT_FIELD_NUMBER: _ClassVar[int]
     vectors: _containers.RepeatedScalarFieldContainer[str]
     revoked_versions: _containers.RepeatedScalarFieldContainer[str]
     results: _containers.RepeatedScalarFieldContainer[str]
-    withdraws_results: bool
     lost_models: _containers.RepeatedCompositeFieldContainer[LostModel]
-    def __init__(self, vectors: _Optional[_Iterable[str]] = ..., revoked_versions: _Optional[_Iterable[str]] = ..., results: _Optional[_Iterable[str]] = ..., withdraws_results: bool = ..., lost_models: _Optional[_Iterable[_Union[LostModel, _Mapping]]] = ...) -> None: ...
+    lose_thresholds: _containers.RepeatedScalarFieldContainer[str]
+    account: Account
+    def __init__(self, vectors: _Optional[_Iterable[str]] = ..., revoked_versions: _Optional[_Iterable[str]] = ..., results: _Optional[_Iterable[str]] = ..., lost_models: _Optional[_Iterable[_Union[LostModel, _Mapping]]] = ..., lose_thresholds: _Optional[_Iterable[str]] = ..., account: _Optional[_Union[Account, _Mapping]] = ...) -> None: ...
 
 class LostModel(_message.Message):
     __slots__ = ("policy", "cohort_size", "lacks_top_ups")
@@ -285,7 +329,7 @@ class AgentLimits(_message.Message):
     def __init__(self, retraining_refusal: _Optional[str] = ..., max_generation: _Optional[int] = ..., evaluation_refusal: _Optional[str] = ..., digest: _Optional[str] = ..., failure: _Optional[str] = ..., training_refusal: _Optional[str] = ...) -> None: ...
 
 class BeginVisitReply(_message.Message):
-    __slots__ = ("version", "base_digest", "weights", "poll_seconds", "revoked", "network", "withdrawn", "anew", "familiar", "alone", "block_detector", "next_update", "notices", "evaluated", "untrained", "needed", "awaits_withdrawals", "generation")
+    __slots__ = ("version", "base_digest", "weights", "poll_seconds", "revoked", "network", "withdrawn", "anew", "familiar", "alone", "block_detector", "next_update", "notices", "evaluated", "untrained", "awaits_withdrawals", "generation", "account")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     BASE_DIGEST_FIELD_NUMBER: _ClassVar[int]
     WEIGHTS_FIELD_NUMBER: _ClassVar[int]
@@ -301,9 +345,9 @@ class BeginVisitReply(_message.Message):
     NOTICES_FIELD_NUMBER: _ClassVar[int]
     EVALUATED_FIELD_NUMBER: _ClassVar[int]
     UNTRAINED_FIELD_NUMBER: _ClassVar[int]
-    NEEDED_FIELD_NUMBER: _ClassVar[int]
     AWAITS_WITHDRAWALS_FIELD_NUMBER: _ClassVar[int]
     GENERATION_FIELD_NUMBER: _ClassVar[int]
+    ACCOUNT_FIELD_NUMBER: _ClassVar[int]
     version: str
     base_digest: str
     weights: FileInfo
@@ -319,16 +363,10 @@ class BeginVisitReply(_message.Message):
     notices: _containers.RepeatedCompositeFieldContainer[Notice]
     evaluated: _containers.RepeatedScalarFieldContainer[str]
     untrained: _containers.RepeatedScalarFieldContainer[str]
-    needed: Needed
     awaits_withdrawals: bool
     generation: int
-    def __init__(self, version: _Optional[str] = ..., base_digest: _Optional[str] = ..., weights: _Optional[_Union[FileInfo, _Mapping]] = ..., poll_seconds: _Optional[int] = ..., revoked: _Optional[_Iterable[str]] = ..., network: _Optional[_Union[Network, _Mapping]] = ..., withdrawn: _Optional[_Union[Withdrawn, _Mapping]] = ..., anew: _Optional[_Union[Network, _Mapping]] = ..., familiar: _Optional[bytes] = ..., alone: bool = ..., block_detector: _Optional[_Union[BlockDetector, _Mapping]] = ..., next_update: _Optional[_Union[NextUpdate, _Mapping]] = ..., notices: _Optional[_Iterable[_Union[Notice, _Mapping]]] = ..., evaluated: _Optional[_Iterable[str]] = ..., untrained: _Optional[_Iterable[str]] = ..., needed: _Optional[_Union[Needed, _Mapping]] = ..., awaits_withdrawals: bool = ..., generation: _Optional[int] = ...) -> None: ...
-
-class Needed(_message.Message):
-    __slots__ = ("vectors",)
-    VECTORS_FIELD_NUMBER: _ClassVar[int]
-    vectors: _containers.RepeatedCompositeFieldContainer[SentVector]
-    def __init__(self, vectors: _Optional[_Iterable[_Union[SentVector, _Mapping]]] = ...) -> None: ...
+    account: Account
+    def __init__(self, version: _Optional[str] = ..., base_digest: _Optional[str] = ..., weights: _Optional[_Union[FileInfo, _Mapping]] = ..., poll_seconds: _Optional[int] = ..., revoked: _Optional[_Iterable[str]] = ..., network: _Optional[_Union[Network, _Mapping]] = ..., withdrawn: _Optional[_Union[Withdrawn, _Mapping]] = ..., anew: _Optional[_Union[Network, _Mapping]] = ..., familiar: _Optional[bytes] = ..., alone: bool = ..., block_detector: _Optional[_Union[BlockDetector, _Mapping]] = ..., next_update: _Optional[_Union[NextUpdate, _Mapping]] = ..., notices: _Optional[_Iterable[_Union[Notice, _Mapping]]] = ..., evaluated: _Optional[_Iterable[str]] = ..., untrained: _Optional[_Iterable[str]] = ..., awaits_withdrawals: bool = ..., generation: _Optional[int] = ..., account: _Optional[_Union[Account, _Mapping]] = ...) -> None: ...
 
 class Notice(_message.Message):
     __slots__ = ("work", "subject", "reason")

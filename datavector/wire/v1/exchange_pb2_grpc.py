@@ -137,8 +137,8 @@ class ExchangeServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def RepeatWithdrawal(self, request, context):
-        """Withdraws only what is listed, which is all that the caller has ever withdrawn, for an erasure or as a replay. After
-        a restore, the models with the caller's vectors wait for this call, even if it lists nothing.
+        """Withdraws only what is listed, which is all that the caller has ever withdrawn, and schedules its erasures. After a
+        restore, the models with the caller's vectors wait for this call, even if it lists nothing.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

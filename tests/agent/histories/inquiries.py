@@ -1,7 +1,8 @@
 """Asks `patient show` during a history, and judges its answers by what the witness has seen.
 
 - A patient whom the witness saw in an upload or a fit is "used" or "unknown".
-- With stable IDs and readable data, that patient is "used", and nobody is "unknown".
+- With stable IDs and readable data, that patient is "used", and nobody is "unknown" but those who left the data
+  together with a used patient.
 - Every other patient is then "not used", or "never seen" if the patient came and went between two checks.
 
 An upload that failed may have arrived, an equal image is the same image, and a read error may or may not keep an image
@@ -11,7 +12,7 @@ out of a task. So the witness accepts "used" for these patients, too.
 import random
 from collections import Counter, defaultdict
 
-from agent.patient.answer import PatientLookup, Verdict
+from agent.patient.answer import MAY_BE_MERGED, PatientLookup, Verdict
 from agent.state_folder import StateFolder
 from tests.agent.histories.archive import BLANK
 
@@ -44,7 +45,8 @@ class Inquiries:
         for patient in self._random.sample(sorted(self._scans), count or len(self._scans)):
             answer = lookup.answer(archive.pseudonym(patient))
             self.verdicts[is_stable, answer.verdict.value] += 1
-            assert answer.verdict in self._true_verdicts(patient, is_stable), answer
+            may_be_merged = answer.doubts == [MAY_BE_MERGED]
+            assert answer.verdict in self._true_verdicts(patient, is_stable and not may_be_merged), answer
 
     def _true_verdicts(self, patient, is_stable):
         scans = self._scans[patient]

@@ -3,8 +3,6 @@
 - After a request's deadline and one contact, no vector or result that it lists is in force at the aggregator.
 - `patient show` says "complete" only if the patient is in no such upload, and not in the hospital's own model.
 - In the end, each request is complete, and the agent contributes again.
-
-Pseudonyms stay: an ID that goes to another person blocks the agent, as if the patient were back.
 """
 
 import os
@@ -18,13 +16,14 @@ import pytest
 from agent.participant import Loop
 from agent.participant.failures import Activity
 from agent.patient.answer import PatientLookup
-from agent.patient.erase import UNKNOWN_ID, Order, erase_patients
+from agent.patient.erase import erase_patients
+from agent.patient.plan import Order
+from agent.patient.request import UNKNOWN_ID, read_erasures
 from agent.state_folder import StateFolder
-from agent.transport.erasure_request import read_erasures
 from aggregator.store.result_withdrawals import ResultWithdrawals
+from aggregator.store.scheduled_withdrawals import read_scheduled
 from datavector.errors import DataVectorError, Unreachable
 from datavector.utils.fs import sha256_file
-from datavector.wire.v1.exchange_pb2 import Needed, SentVector
 from tests.agent.histories import test_agent_histories
 from tests.agent.histories.archive import BLANK
 from tests.agent.histories.scripted_receiver import ScriptedReceiver
@@ -33,21 +32,17 @@ from tests.agent.histories.witness import sha256_of, wrap
 
 EVENTS = 45
 MIN_REQUESTS = 2
-RESTORED_FOLDERS = ("inbox", "withdrawn", "blobs", "uploads", "marks", "versions/*/evaluations")
+RESTORED_FOLDERS = ("inbox", "withdrawn", "blobs", "uploads", "versions/*/evaluations")
 
 
 class ErasingReceiver(ScriptedReceiver):
-    """Also stores results, as their reports' digests, and goes back to a backup, even with its withdrawals.
+    """Also stores results, as their reports' digests, and goes back to a backup, even with its withdrawals."""
 
-    Attributes:
-        needs_vectors: whether polls say that all vectors are in use, or none.
-    """
-
-    needs_vectors = True
-
-    def _needed_vectors(self, _hospital):
-        keys = (vector.blob_key for vector in self.resources.vectors() if self.needs_vectors)
-        return Needed(vectors=[SentVector(base_digest=self.base.digest, sha256=sha256) for _, sha256 in keys])
+    def carry_out_erasures(self):
+        """Do what the planner does once nobody needs the uploads."""
+        for erasure in read_scheduled(self.store.root):
+            if not erasure.withdrawn_at:
+                erasure.carry_out(self.store.root, self.resources.versions(), datetime.now(UTC))
 
     async def _submit_evaluation(self, report, call):
         receipt = await super()._submit_evaluation(report, call)
@@ -103,7 +98,7 @@ class ErasureHistory(History):
                 return datetime.now(zone) + timedelta(history.days)
 
         self.clock = Clock
-        for module in ("agent.erasures", "agent.patient.erase"):
+        for module in ("agent.patient.scheduling", "agent.patient.erase", "agent.patient.plan"):
             monkeypatch.setattr(f"{module}.utc_now", lambda: Clock.now(UTC))
         monkeypatch.setattr("agent.patient.erase.WITHDRAW_RETRY_SECONDS", 0)
         monkeypatch.setattr("agent.transport.withdrawal_replay.MINUTE", 0)  # the agent's pauses take no time
@@ -122,7 +117,7 @@ class ErasureHistory(History):
 
     def _erasure_event(self):
         is_request_due = len(read_erasures(self.state.ledger)) < MIN_REQUESTS and self.events_left < EVENTS / 2
-        events = ("request", "backup", "restore", "a week", "a week", "need", *4 * ["calm"])
+        events = ("request", "backup", "restore", "a week", "a week", "replaced", *4 * ["calm"])
         match self._choose(*(["request"] if is_request_due else events)):
             case "request":
                 self._ask()
@@ -138,8 +133,8 @@ class ErasureHistory(History):
                 self.needs_restart |= not before <= self.aggregator.vectors_in_force()  # only a start sends them again
             case "a week":
                 self.days += 7
-            case "need":
-                self.aggregator.needs_vectors ^= True
+            case "replaced":
+                self.aggregator.carry_out_erasures()
 
     def _ask(self):
         """Exclude a patient and run the command, or run it again for an earlier one."""
@@ -155,8 +150,7 @@ class ErasureHistory(History):
             archive.exclude(patient, ("no",) if self.reads_consent else ())
         else:
             patient = self.random.choice(sorted(self.asking))
-        can_wait = self.trains and self.mode != "offline"
-        days = self.random.choice((0, 10, 28)) if can_wait else 0
+        days = self.random.choice((0, 10, 28))
         self._erase(patient, days, self.random.choice((None, None, self.random.randint(1, 8))))
 
     def _erase(self, patient, days, writes_until_kill=None):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+from datetime import timedelta
 from unittest.mock import Mock
 
 import pytest
@@ -53,7 +54,7 @@ def receiver(start_receiver, tmp_path_factory, monkeypatch, task):
 
     register_tiny_dinov2(monkeypatch)
     monkeypatch.setattr("agent.training.image_watch.DAY", 0)
-    monkeypatch.setattr("agent.erasures.HANDOVER_SECONDS", 0)
+    monkeypatch.setattr("aggregator.control.planning.erasures.HANDOVER", timedelta())
     monkeypatch.setattr("agent.consent.guard.ConsentGuard._wait_for_second_look", lambda _: None)
     return start_receiver(BaseModelFolder.load(build_once(f"recovery-{task}", tmp_path_factory, make)), poll_seconds=60)
 

@@ -1,9 +1,9 @@
-"""`patient erase` with real agents: agent/patient/{erase,erasure_record}.py and agent/erasures.py."""
+"""`patient erase` and `patient readmit`, with real agents."""
 
+import errno
 import json
 import shutil
 import signal
-import time
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -13,38 +13,44 @@ import pytest
 from PIL import Image
 from typer.testing import CliRunner
 
-from agent import erasures, main, runtime
+from agent import main, runtime
 from agent.consent.guard import ConsentGuard
-from agent.data.patient_record import record_lost_uploads
+from agent.data.dataset_check import run_check
+from agent.data.patient_record import ErasureForgotten
 from agent.data.training_history import TrainingHistory
 from agent.identity import Identity
-from agent.metrics import Metrics
 from agent.participant import personalisation
-from agent.patient.answer import PatientLookup
-from agent.patient.erase import OTHER_PERSON, UNKNOWN_ID, Order, erase_patients
-from agent.runtime import Agent
+from agent.patient.answer import PatientLookup, Verdict
+from agent.patient.erase import erase_patients
+from agent.patient.plan import Order
+from agent.patient.readmit import readmit_patient
+from agent.patient.request import OTHER_PERSON, UNKNOWN_ID, ErasureRequest, read_erasures
+from agent.patient.scheduling import keep_deadlines, unconfirmed_deadline
 from agent.state_folder import AGENT, StateFolder
 from agent.training.retraining import retrain
+from agent.transport import disclosure_ledger
 from agent.transport.client import Client
 from agent.transport.disclosure_ledger import Entry, EntryKind, timestamp
-from agent.transport.erasure_request import ErasureRequest, earliest_deadline, read_erasures
 from agent.withdrawal import own_model_files, rejoin, withdraw
 from aggregator.resources.version import newest_served
 from aggregator.store.files import UNCONFIRMED_FOLDER
+from aggregator.store.scheduled_withdrawals import read_scheduled
 from datavector.commands.main import command_line
 from datavector.errors import (
     DataError,
     DataVectorError,
     DiskFull,
-    NotReady,
     Refused,
     UnknownSetting,
     Unreachable,
     UsageError,
 )
+from datavector.release.lineage import has_thresholds
+from datavector.utils.disk_reserve import RESERVE_FILE
 from datavector.utils.fs import claim_folder
 from datavector.wire.poll_reply import RetrainingRequest
 from datavector.wire.v1.exchange_pb2 import Network
+from tests.agent.participant.test_patient_show import add_patient, back_up, restore
 
 DAY = timedelta(days=1)
 
@@ -59,10 +65,10 @@ def keep_signal_handlers():
 
 @pytest.fixture
 def pass_days(monkeypatch):
-    """A function that moves the clock by which deadlines are kept."""
+    """A function that moves the clock of the agents and of the aggregator."""
 
     def move(days):
-        monkeypatch.setattr(erasures, "utc_now", lambda: datetime.now(UTC) + days * DAY)
+        monkeypatch.setattr("datavector.utils.clock.datetime", Mock(now=lambda zone: datetime.now(zone) + days * DAY))
 
     return move
 
@@ -78,8 +84,14 @@ def find_patient(hospital, use="training"):
     return next(
         (file, patient)
         for file, patient in patients
-        if file not in hospital.objectors and use in lookup.answer(patient).patient.uses
+        if file not in hospital.objectors
+        and use in lookup.answer(patient).patient.uses
+        and not lookup.exclusions(patient)
     )
+
+
+def pick(hospital, use="training"):
+    return find_patient(hospital, use)[1]
 
 
 def exclude(hospital, use="training"):
@@ -88,10 +100,12 @@ def exclude(hospital, use="training"):
     return patient
 
 
-def erase(hospital, *patients, days=28, options=()):
+def erase(hospital, *patients, days=28, options=(), **fields):
     """Return the consequences that the command shows."""
     shown = []
-    erase_patients(hospital.agent.settings, Order(patients, days * DAY, options), lambda text: not shown.append(text))
+    erase_patients(
+        hospital.agent.settings, Order(patients, days * DAY, options, **fields), lambda text: not shown.append(text)
+    )
     return shown[0]
 
 
@@ -154,15 +168,14 @@ def served(receiver):
     return newest_served(receiver.registry.versions())
 
 
-@pytest.mark.parametrize("use", ["training", "test"])
-def test_uploads_are_replaced_first_and_withdrawn_once_nobody_needs_them(members, receiver, use):
+def test_uploads_are_replaced_first_and_withdrawn_once_nobody_needs_them(members, receiver):
     north, south = members
     south.configure(personalised_model=True)
     for hospital in members:
         hospital.run(1)
     old = served(receiver)
-    patient = exclude(north, use)
-    assert f"replaces the served one, {old.name}" in erase(north, patient)
+    patient = pick(north)
+    assert old.name in erase(north, patient)
     (request,) = requests(north)
     for _ in range(7):
         for hospital in members:
@@ -173,32 +186,110 @@ def test_uploads_are_replaced_first_and_withdrawn_once_nobody_needs_them(members
             (record,) = answer(north, patient).erasures
             assert not record.is_complete or stored_digests(receiver).isdisjoint(listed_digests(request))
     assert record.is_complete, record.missing
-    assert record.requested < record.replaced < record.withdrawn <= record.confirmed
+    assert record.requested <= record.received < record.replaced < record.confirmed
     assert record.excluded
     assert old.name in record.revoked
     assert served(receiver).hospitals == old.hospitals
     decisions = {entry.what for entry in north.agent.state.ledger.entries()}
     assert decisions.isdisjoint({EntryKind.WITHDRAWAL, EntryKind.REJOIN})
     assert patient not in north.agent.state.ledger.path.read_text()
-    assert earliest_deadline(north.agent.state.ledger) == 0
+    assert unconfirmed_deadline(north.agent.state.ledger) == 0
 
 
-def test_deadline_holds_without_a_replacement_even_if_the_data_cannot_be_read(members, receiver, pass_days, caplog):
+def test_aggregator_keeps_the_deadline_of_an_agent_that_is_switched_off(members, receiver, pass_days):
     north, _ = members
-    patient = exclude(north)
+    patient = pick(north)
     erase(north, patient, days=10)
-    (request,) = requests(north)
-    assert earliest_deadline(north.agent.state.ledger) == request.deadline.timestamp()
-    shutil.rmtree(north.folder)
-    pass_days(8)
-    north.run(2)
-    assert (requests(north)[0].withdrawn, "is due by" in caplog.text) == ("", True)
-    pass_days(11)
-    north.run(1)
+    assert unconfirmed_deadline(north.agent.state.ledger) == 0
+    pass_days(9)
     receiver.reconcile()
-    assert requests(north)[0].confirmed
-    assert stored_digests(receiver) == set()
-    assert not answer(north, patient).erasures[0].is_complete
+    assert served(receiver)
+    pass_days(10)
+    receiver.reconcile()
+    assert (served(receiver), stored_digests(receiver)) == (None, set())
+    pass_days(40)
+    north.run(3)
+    (record,) = answer(north, patient).erasures
+    assert (record.is_complete, record.is_late) == (True, False)
+    assert stored_digests(receiver), "it does not take the withdrawal for one by the aggregator's team"
+
+
+def test_erasure_needs_neither_the_rows_nor_the_mount(members, receiver, trainings, tmp_path):
+    north, _ = members
+    file, patient = find_patient(north)
+    away = north.folder.rename(tmp_path / "away")
+    assert "goes by the agent's records" in erase(north, patient, days=0)
+    receiver.reconcile()
+    assert (stored_digests(receiver), north.agent.state.images.exists()) == (set(), False)
+    away.rename(north.folder)
+    north.patients[file.read_bytes()] = "other"
+    north.write_manifest()
+    north.run(2)
+    assert file not in trainings[-1]
+    assert answer(north, patient).erasures[0].is_complete
+
+
+def test_patient_who_was_only_tested_costs_only_the_results(members, receiver, trainings):
+    north, south = members
+    version = served(receiver).name
+    patient = pick(north, "test")
+    before = stored_digests(receiver)
+    consequences = erase(north, patient)
+    assert "withdraws, now: the evaluation results of 1 version\nThat revokes: no model" in consequences
+    had_thresholds = has_thresholds(receiver.store.release(version))
+    for _ in range(3):
+        receiver.reconcile()
+        north.run(1)
+        south.run(1)
+    assert ("loses thresholds" in consequences) == (
+        had_thresholds and not has_thresholds(receiver.store.release(version))
+    )
+    assert (served(receiver).name, stored_digests(receiver)) == (version, before)
+    assert receiver.store.evaluators(version) == {"south"}
+    assert len(north.agent.state.ledger.vectors()) == 1
+    assert answer(north, patient).erasures[0].is_complete
+
+
+def test_only_the_vectors_with_the_patient_are_listed(alone):
+    first = alone.agent.state.read_announcement().sha256
+    for number in range(8):
+        add_patient(alone, f"late{number}")
+    alone.restart(watch=True)
+    alone.run(3)
+    patient = next(f"late{number}" for number in range(8) if answer(alone, f"late{number}").patient.uses)
+    erase(alone, patient)
+    assert listed_digests(requests(alone)[0]) == {alone.agent.state.read_announcement().sha256} != {first}
+
+
+def test_erasure_of_a_third_is_no_lost_drive(alone, trainings):
+    lookup = PatientLookup(alone.agent.settings)
+    trained = [patient for patient in alone.patients.values() if lookup.answer(patient).patient.uses]
+    assert "trains again" in erase(alone, *trained[::3])
+    alone.run(2)
+    assert len(trainings[-1]) == len(trained) - len(trained[::3])
+    assert requests(alone)[0].replaced
+
+
+def test_lost_drive_is_still_noticed_during_an_erasure(alone, caplog):
+    erase(alone, pick(alone))
+    for file in alone.files[::2]:
+        file.unlink()
+    alone.write_manifest()
+    alone.run(2)
+    assert ("check that the drive is mounted" in caplog.text, requests(alone)[0].replaced) == (True, "")
+
+
+def test_confirmation_says_if_too_few_images_remain(alone, receiver):
+    patients = [alone.patients[file.read_bytes()] for file in alone.files if file.parent != alone.files[0].parent]
+    assert "No replacement will come from this hospital, as too few images remain" in erase(alone, *patients)
+
+
+def test_check_leaves_the_patient_out(alone):
+    file, patient = find_patient(alone)
+    erase(alone, patient)
+    settings = alone.agent.settings
+    result = run_check(settings.data, settings.training, state=alone.agent.state, trains=False)
+    assert {record.path for record in result.decode_report.records} == {*alone.files} - {file}
 
 
 def test_unknown_setting_stops_the_replacement_but_not_the_withdrawal(members, receiver, pass_days, caplog):
@@ -215,28 +306,11 @@ def test_unknown_setting_stops_the_replacement_but_not_the_withdrawal(members, r
     assert (stored_digests(receiver), len(north.agent.state.ledger.vectors())) == (set(), len(vectors))
 
 
-def test_deadline_holds_during_a_training(members, pass_days, monkeypatch):
-    north, _ = members
-    erase(north, exclude(north), days=1)
-
-    def record_training(*_):
-        pass_days(2)
-
-    def write_vector(*_):
-        raise KeyboardInterrupt
-
-    monkeypatch.setattr("agent.training.finetune.record_training", record_training)
-    monkeypatch.setattr("agent.training.finetune.write_vector", write_vector)
-    with pytest.raises(KeyboardInterrupt):
-        north.run(1)
-    assert requests(north)[0].confirmed
-
-
 def test_within_0_withdraws_at_once_and_the_agent_works_on(members, receiver):
     north, _ = members
     north.run(1)
     patient = exclude(north)
-    assert "All hospitals lose the served model" in erase(north, patient, days=0)
+    assert "will have no model until" in erase(north, patient, days=0)
     receiver.reconcile()
     assert (stored_digests(receiver), north.agent.state.serves_personalised_model) == (set(), False)
     (record,) = answer(north, patient).erasures
@@ -247,24 +321,34 @@ def test_within_0_withdraws_at_once_and_the_agent_works_on(members, receiver):
     assert answer(north, patient).erasures[0].is_complete
 
 
-def test_patient_who_is_back_stops_all_uploads_but_not_the_withdrawal(members, receiver, pass_days, caplog):
-    north, _ = members
-    patient = exclude(north)
-    erase(north, patient)
-    before = stored_digests(receiver)
-    north.objectors.clear()
-    north.patients = {content: f"{name}b" if name == patient else name for content, name in north.patients.items()}
-    north.write_manifest()
-    north.run(3)
-    assert stored_digests(receiver) == before
-    assert "again, so no vector or report is sent" in caplog.text
-    pass_days(29)
-    north.restart()
-    north.run(3)
-    receiver.reconcile()
-    assert requests(north)[0].confirmed
-    assert stored_digests(receiver) == set()
-    assert "the data admit the patient again" in answer(north, patient).erasures[0].missing
+@pytest.mark.parametrize("name", ["", "another-id"])
+def test_next_export_does_not_bring_the_patient_back_until_a_readmission(alone, trainings, name):
+    file, patient = find_patient(alone)
+    erase(alone, patient, days=0)
+    alone.run(2)
+    alone.patients[file.read_bytes()] = name or patient
+    later = add_patient(alone, name or patient)
+    add_patient(alone, "newcomer")
+    alone.restart(watch=True)
+    alone.run(3)
+    assert {file, later}.isdisjoint(trainings[-1])
+    assert [image.status for image in answer(alone, name or patient).patient.images] == 2 * [
+        "left out: the patient is erased"
+    ]
+    assert answer(alone, patient).erasures[0].is_complete
+
+    withdrawn = alone.agent.state.ledger.vectors(withdrawn=True)
+    readmit_patient(alone.agent.settings, patient, lambda _: False)
+    assert answer(alone, patient).is_erased
+    readmit_patient(alone.agent.settings, patient, lambda _: True)
+    assert alone.agent.state.ledger.entries()[-1].what == EntryKind.READMISSION
+    alone.restart()
+    alone.run(3)
+    assert {file, later} <= {*trainings[-1]}
+    assert alone.agent.state.ledger.vectors(withdrawn=True) == withdrawn
+    assert "readmitted" in missing(alone, patient)
+    with pytest.raises(UsageError, match="no erasure excludes"):
+        readmit_patient(alone.agent.settings, patient, lambda _: True)
 
 
 def test_each_request_has_its_own_list_and_a_repeat_only_shortens_it(members, receiver, pass_days):
@@ -280,20 +364,7 @@ def test_each_request_has_its_own_list_and_a_repeat_only_shortens_it(members, re
     assert [round((request.deadline - datetime.now(UTC)) / DAY) for request in (earlier, later)] == [5, 30]
     assert listed_digests(earlier) < listed_digests(later)
     pass_days(6)
-    erasures.withdraw_due_erasures(north.agent)
-    receiver.reconcile()
-    assert [bool(request.confirmed) for request in requests(north)] == [True, False]
-    assert stored_digests(receiver) == listed_digests(later) - listed_digests(earlier)
-
-
-def test_replacement_has_the_mark_which_the_stored_announcement_lacks(members):
-    north, _ = members
-    erase(north, exclude(north))
-    north.run(2)
-    state = north.agent.state
-    base = state.read_announcement().base_digest
-    assert [announcement.get("erasesThrough") for announcement in state.ledger.announcements(base)] == [None, "1"]
-    assert "erasesThrough" not in state.announcement.read_text()
+    assert {vector.sha256 for vector in receiver.records.withdrawn_vectors("north")} == listed_digests(earlier)
 
 
 def test_patient_of_no_upload_costs_no_withdrawal(members, receiver):
@@ -305,6 +376,7 @@ def test_patient_of_no_upload_costs_no_withdrawal(members, receiver):
     patient = north.patients[new.read_bytes()]
     before = stored_digests(receiver)
     assert "nothing is withdrawn" in erase(north, patient)
+    assert len(read_scheduled(receiver.store.root)) == 1
     north.run(2)
     assert stored_digests(receiver) == before
     assert answer(north, patient).erasures[0].is_complete
@@ -336,25 +408,60 @@ def test_personalised_model_ends_although_no_upload_holds_the_patient(members, h
     assert answer(west, patient).erasures[0].is_complete
 
 
-def test_refusals_record_nothing(alone):
-    north = alone
-    file, patient = find_patient(north)
-    with pytest.raises(DataError, match="still admit 1 image of this patient"):
-        erase(north, patient)
-    with pytest.raises(DataError, match="never seen the ID of this patient"):
-        erase(north, "nobody", options=[UNKNOWN_ID])
-    north.patients[file.read_bytes()] = "renamed"
+def test_unseen_id_is_excluded_but_the_command_fails_until_an_image_names_the_patient(alone, trainings):
+    file, old = find_patient(alone)
+    kept = shutil.move(file, alone.folder.with_name("kept.png"))
+    alone.write_manifest()
+    with (alone.folder / "manifest.csv").open("a") as manifest:
+        manifest.write("\n,,merged,no")
+    assert answer(alone, "merged").verdict is Verdict.NEVER_SEEN
+    for options in ([], [UNKNOWN_ID]):
+        with pytest.raises(DataError, match=r"never seen this ID.*another ID, erase that one; or add --image"):
+            erase(alone, "merged", options=options)
+        assert answer(alone, "merged").is_erased
+        assert "never seen this ID beside an image" in missing(alone, "merged")
+    assert not any(request.has_uploads for request in requests(alone))
+    Image.effect_noise((40, 40), 30).save(stranger := kept.with_name("stranger.png"))
+    with pytest.raises(DataError, match="image 1 of --image was never in the data"):
+        erase(alone, "merged", images=[stranger])
+    assert "permanently withdraws" in erase(alone, "merged", days=0, images=[kept])
+    alone.run(2)
+    assert (missing(alone, "merged"), answer(alone, old).is_erased) == ("", True)
+
+
+def test_images_without_ids_are_named_by_their_files(hospital, trainings):
+    north = hospital("north")
+    north.run(1)
+    file = trainings[0][0]
+    assert "with 1 image" in erase(north, "request 7", images=[file])
+    north.run(2)
+    assert {*trainings[0]} - {*trainings[-1]} == {file}
+
+
+def test_patient_who_left_with_a_trained_one_may_have_been_merged(members):
+    north, _ = members
+    (trained, _), (tested, patient) = find_patient(north), find_patient(north, "test")
+    tested.unlink()
     north.write_manifest()
-    with pytest.raises(DataError, match="still admit 1 image"):
-        erase(north, patient)
-    other = next(other for other in north.files if other != file)
-    north.patients[other.read_bytes()] = patient.replace("patient", "patient-")
-    north.write_manifest(file)
-    with pytest.raises(DataError, match="another spelling"):
-        erase(north, patient)
-    assert requests(north) == []
-    erase(north, patient, options=[OTHER_PERSON])
-    assert answer(north, patient).erasures[0].options == [OTHER_PERSON]
+    assert answer(north, patient).doubts == []
+    trained.unlink()
+    north.write_manifest()
+    erase(north, patient)
+    assert requests(north)[0].vectors
+
+
+def test_confirmation_names_the_other_ids_that_go_too(alone):
+    file, patient = find_patient(alone)
+    add_patient(alone, patient.replace("patient", "Patient-0"))
+    copy = shutil.copy(file, file.with_name("copy.png"))
+    with (alone.folder / "manifest.csv").open("a") as manifest:
+        manifest.write(f"\n{copy},{file.parent.name},twin,yes")
+    shown = []
+    for options in ([], [OTHER_PERSON]):
+        erase_patients(alone.agent.settings, Order([patient], DAY, options), lambda text: bool(shown.append(text)))
+    spelling = patient.replace("patient", "Patient-0")
+    assert [text.splitlines()[1].rpartition(": ")[2] for text in shown] == [f"{spelling}, twin", "twin"]
+    assert (requests(alone), answer(alone, patient).is_erased) == ([], False)
 
 
 def test_unknown_id_needs_its_option_and_counts_as_held(alone):
@@ -363,21 +470,108 @@ def test_unknown_id_needs_its_option_and_counts_as_held(alone):
     with pytest.raises(DataError, match=UNKNOWN_ID):
         erase(north, "former")
     erase(north, "former", options=[UNKNOWN_ID])
-    assert requests(north)[0].vectors
-    assert answer(north, "former").erasures[0].options == [UNKNOWN_ID]
+    assert [bool(request.vectors) for request in requests(north)] == [False, True]
+    assert answer(north, "former").erasures[-1].options == [UNKNOWN_ID]
 
 
-def test_upload_that_the_ledger_lacks_is_left_to_withdraw(members):
+@pytest.mark.parametrize("is_reachable", [True, False])
+def test_uploads_that_the_ledger_lacks_are_listed_too(members, receiver, is_reachable):
     north, _ = members
-    patient = exclude(north)
+    patient = pick(north)
     ledger = north.agent.state.ledger.path
-    ledger.write_text("".join(line for line in ledger.read_text().splitlines(True) if '"what": "visit"' in line))
-    with pytest.raises(Refused, match="the ledger lacks"):
+    ledger.write_text(ledger.read_text().splitlines(True)[-1].replace('"visit"', '"rejoin"'))
+    if is_reachable:
         erase(north, patient, days=0)
-    assert requests(north) == []
+    else:
+        with outage(), pytest.raises(DataVectorError, match="NOT confirmed"):
+            erase(north, patient, days=0)
+        keep_deadlines(north.agent)
+    receiver.reconcile()
+    (request,) = requests(north)
+    assert (len(request.vectors), len(request.results), stored_digests(receiver)) == (1, 1, set())
+    assert request.confirmed
 
 
-def test_upload_under_a_former_name_is_left_to_withdraw(alone, hospital):
+@pytest.mark.parametrize("loss", ["backup", "patients.json", "snapshot without a connection"])
+def test_agent_that_has_lost_an_erasure_uses_no_image_until_it_is_repeated(members, receiver, trainings, caplog, loss):
+    north, _ = members
+    state = north.agent.state
+    file, patient = find_patient(north)
+    backup = back_up(state)
+    snapshot = shutil.copytree(state.root, state.root.with_name("snapshot"), symlinks=True)
+    erase(north, patient)
+    (request,) = requests(north)
+    if loss == "backup":
+        restore(state, backup)
+    elif loss == "patients.json":
+        state.patients.write_text("{")
+    else:
+        shutil.rmtree(state.root)
+        snapshot.rename(state.root)
+        north.configure(training=north.agent.settings.training.model_copy(update={"seed": 1}))
+        with outage():
+            north._loop._participant._prepare()
+        with pytest.raises(ErasureForgotten):
+            north._loop._participant._contribute()
+    trainings.clear()
+    north.restart()
+    north.run(3)
+    with pytest.raises(ErasureForgotten, match=f"{request} of {request.requested[:10]}"):
+        north.run_once()
+    assert (trainings, stored_digests(receiver)) == ([], listed_digests(request))
+    with pytest.raises(UsageError, match=f"give one of {request.name}"):
+        erase(north, patient, repeats="other")
+    erase(north, patient, repeats=request.name)
+    north.restart()
+    north.run(2)
+    assert file not in trainings[-1]
+    assert [erasure.name for erasure in answer(north, patient).erasures] == [request.name]
+    assert stored_digests(receiver) > listed_digests(request)
+
+
+def test_restored_aggregator_gets_the_request_with_the_call_that_confirms_it(alone, receiver):
+    erase(alone, pick(alone))
+    for path in receiver.store.root.glob("withdrawn/*"):
+        path.unlink()
+    marker = receiver.store.root / UNCONFIRMED_FOLDER / "north"
+    marker.parent.mkdir()
+    marker.touch()
+    alone.run(2)
+    assert ([erasure.name for erasure in read_scheduled(receiver.store.root)], marker.exists()) == (
+        [requests(alone)[0].name],
+        False,
+    )
+
+
+def test_aggregator_that_ignores_the_request_confirms_nothing(alone, monkeypatch):
+    monkeypatch.setattr("aggregator.receiver.accounts.Accounts.accept", lambda *_, **__: None)
+    patient = pick(alone)
+    with pytest.raises(DataVectorError, match=r"NOT confirmed.*does not know"):
+        erase(alone, patient)
+    alone.run(2)
+    assert unconfirmed_deadline(alone.agent.state.ledger) == requests(alone)[0].deadline.timestamp()
+    assert "has NOT confirmed the request" in missing(alone, patient)
+
+
+@pytest.mark.parametrize("command", ["erase", "withdraw"])
+def test_full_state_disk_blocks_no_withdrawal(alone, receiver, monkeypatch, command):
+    reserve = alone.agent.state.root / RESERVE_FILE
+    write_all = disclosure_ledger._write_all
+
+    def write_unless_full(*arguments):
+        if reserve.exists():
+            raise OSError(errno.ENOSPC, "No space left on device")
+        write_all(*arguments)
+
+    patient = pick(alone)
+    assert reserve.stat().st_size > alone.agent.state.patients.stat().st_size
+    monkeypatch.setattr(disclosure_ledger, "_write_all", write_unless_full)
+    erase(alone, patient, days=0) if command == "erase" else withdraw(alone.agent.settings, base_digest="", reason="")
+    receiver.reconcile()
+    assert stored_digests(receiver) == set()
+
+
+def test_upload_under_a_former_name_is_refused(alone, hospital):
     north, south = alone, hospital("south")
     patient = exclude(north)
     north.configure(tls=south.agent.settings.tls)
@@ -385,34 +579,22 @@ def test_upload_under_a_former_name_is_left_to_withdraw(alone, hospital):
         erase(north, patient)
 
 
-def test_hospital_that_only_evaluates_must_withdraw_at_once(evaluator):
+def test_hospital_that_only_evaluates_withdraws_its_results(evaluator, receiver):
     west = evaluator
     ledger = west.agent.state.ledger
-    patient = exclude(west, "test")
-    with pytest.raises(UsageError, match="cannot have its uploads replaced"):
-        erase(west, patient)
-    erase(west, patient, days=0)
-    assert (ledger.active_results(), ledger.active_withdrawal("")) == ([], None)
+    patient = pick(west, "test")
+    erase(west, patient)
+    receiver.reconcile()
     west.run(2)
+    assert (ledger.active_results(), ledger.active_withdrawal("")) == ([], None)
     assert answer(west, patient).erasures[0].is_complete
 
 
-@pytest.mark.parametrize(("days", "is_withdrawn"), [(9, False), (7, True)])
-def test_single_run_withdraws_if_the_next_may_come_too_late(members, days, is_withdrawn, caplog):
-    north, _ = members
-    erase(north, exclude(north), days=days)
-    north.run_once()
-    assert bool(requests(north)[0].confirmed) == is_withdrawn == ("the next run may miss" in caplog.text)
-    assert ("is not finished, and due by" in caplog.text) != is_withdrawn
-
-
-@pytest.mark.parametrize(
-    ("days_ago", "expected"), [([], 8), ([2, 1], 2), ([15, 1], 15), ([3], 4), ([90, *range(70, 0, -2)], 3)], ids=str
-)
-def test_next_run_is_expected_within_the_longest_recent_gap_and_a_day(tmp_path, days_ago, expected):
-    state = StateFolder(tmp_path)
-    state.runs.write_text(json.dumps([time.time() - days * 86400 for days in days_ago]))
-    assert round(erasures.expect_next_run(state) / DAY) == expected
+def test_results_under_a_former_name_are_refused(evaluator):
+    state = evaluator.agent.state
+    Identity.read(state).write(state, former_evaluations=frozenset(state.ledger.active_results()))
+    with pytest.raises(Refused, match="another name"):
+        erase(evaluator, pick(evaluator, "test"))
 
 
 def test_command_reads_standard_input_and_needs_yes_without_a_terminal(alone, tmp_path):
@@ -431,22 +613,24 @@ def test_command_reads_standard_input_and_needs_yes_without_a_terminal(alone, tm
     assert requests(north) == []
     result = run("erase", "-", "--within=28", "--yes")
     assert (result.exit_code, patient in result.output) == (0, False)
-    assert "NOT finished" in run("show", "-").output
+    assert run("show", "-").output.startswith(f"Patient {patient}: used; the erasure is NOT finished\nErasure ")
     assert json.loads(run("show", "-", "--json").stdout)["erasures"][0]["is_complete"] is False
+    assert isinstance(run("readmit", "-").exception, UsageError)
+    assert "is readmitted" in run("readmit", "-", "--yes").output
 
 
-def test_copy_of_an_image_that_only_a_refusing_row_names_is_admitted(alone):
+def test_image_that_only_an_unanswered_row_names_excludes_its_copy(alone):
     copy = shutil.copy(alone.files[0], alone.files[0].with_name("copy.png"))
     with (alone.folder / "manifest.csv").open("a") as manifest:
         manifest.write(f"\n{copy},{copy.parent.name},newcomer,")  # an objection would exclude the copies too
-    with pytest.raises(DataError, match="still admit 1 image"):
-        erase(alone, "newcomer")
+    erase(alone, "newcomer")
+    assert answer(alone, alone.patients[copy.read_bytes()]).is_erased
 
 
 def test_misspelt_id_is_refused_and_a_used_spelling_counts_as_the_patient(alone):
     spelling = exclude(alone).replace("patient", "Patient_")
-    with pytest.raises(DataError, match="has seen another spelling"):
-        erase(alone, spelling, options=[UNKNOWN_ID])
+    with pytest.raises(DataError, match="only another spelling"):
+        erase(alone, spelling, options=[UNKNOWN_ID, OTHER_PERSON])
     new = alone.files[0].with_name("new.png")
     Image.effect_noise((40, 40), 30).convert("RGB").save(new)
     alone.patients[new.read_bytes()] = spelling
@@ -471,12 +655,13 @@ def test_request_is_found_again_although_the_patient_record_was_damaged(alone):
 
 @pytest.mark.parametrize(("text", "damage"), [('"said"', "\0\0"), ('"deadline"', '"deadlinf"')], ids=["line", "key"])
 def test_damaged_line_does_not_lose_the_deadline(alone, text, damage):
-    erase(alone, exclude(alone))
+    with outage(), pytest.raises(DataVectorError, match="NOT confirmed"):
+        erase(alone, exclude(alone))
     ledger = alone.agent.state.ledger
-    deadline = earliest_deadline(ledger)
+    deadline = unconfirmed_deadline(ledger)
     before, entry, after = ledger.path.read_text().partition('"what": "erasure"')
     ledger.path.write_text(before + entry + after.replace(text, damage, 1))
-    assert earliest_deadline(StateFolder(ledger.path.parent).ledger) == deadline > 0
+    assert unconfirmed_deadline(StateFolder(ledger.path.parent).ledger) == deadline > 0
 
 
 def test_own_model_counts_although_its_announcement_is_damaged(alone):
@@ -496,24 +681,25 @@ def test_hospital_that_can_no_longer_train_is_told_what_to_delete(alone):
     for path in map(Path, own_model_files(state)):
         shutil.rmtree(path) if path.is_dir() else path.unlink()
     assert missing(alone, patient) == ""
-    shutil.rmtree(alone.folder)
-    assert missing(alone, patient) == "the data cannot be read"
 
 
 def test_earlier_withdrawal_counts_only_once_it_is_confirmed(alone):
     patient = exclude(alone)
     alone.agent.state.ledger.decide(EntryKind.WITHDRAWAL)
-    assert "nothing is withdrawn" in erase(alone, patient)
-    assert "has not confirmed" in missing(alone, patient)
-    assert earliest_deadline(alone.agent.state.ledger) == 0
+    with outage(), pytest.raises(DataVectorError, match="NOT confirmed"):
+        erase(alone, patient)
+    assert not requests(alone)[0].has_uploads
+    assert "has not confirmed an earlier withdrawal" in missing(alone, patient)
+    keep_deadlines(alone.agent)
+    assert "confirmed" not in missing(alone, patient)
 
 
 def test_repeat_finishes_a_withdrawal_that_an_outage_has_left_unconfirmed(alone):
     patient = exclude(alone)
     with outage("RepeatWithdrawal"), pytest.raises(DataVectorError, match="NOT confirmed"):
         erase(alone, patient, days=0)
-    assert "has not confirmed" in missing(alone, patient)
-    assert earliest_deadline(alone.agent.state.ledger) > 0
+    assert "has NOT confirmed" in missing(alone, patient)
+    assert unconfirmed_deadline(alone.agent.state.ledger) > 0
     erase(alone, patient, days=0)
     (request,) = requests(alone)
     assert request.confirmed
@@ -521,21 +707,11 @@ def test_repeat_finishes_a_withdrawal_that_an_outage_has_left_unconfirmed(alone)
 
 def test_running_agent_confirms_what_a_killed_command_has_withdrawn(alone, monkeypatch):
     alone.run(1)
-    monkeypatch.setattr("agent.patient.erase.confirm", Mock(side_effect=KeyboardInterrupt))
+    monkeypatch.setattr("agent.patient.erase.send_withdrawals", Mock(side_effect=KeyboardInterrupt))
     with pytest.raises(KeyboardInterrupt):
         erase(alone, exclude(alone), days=0)
     alone.run(1)
     assert requests(alone)[0].confirmed
-
-
-def test_servers_get_time_to_load_the_replacement_before_an_early_withdrawal(alone, monkeypatch):
-    monkeypatch.setattr(erasures, "HANDOVER_SECONDS", 120)
-    erase(alone, exclude(alone))
-    for is_stopped in (True, False):
-        alone.agent.stop.wait = Mock(return_value=is_stopped)
-        erasures.withdraw_due_erasures(alone.agent, needed=set())
-        alone.agent.stop.wait.assert_called_once_with(120)
-        assert bool(requests(alone)[0].withdrawn) != is_stopped
 
 
 def test_withdraw_finishes_a_request_only_under_the_name_that_sent_its_uploads(alone, hospital):
@@ -545,58 +721,20 @@ def test_withdraw_finishes_a_request_only_under_the_name_that_sent_its_uploads(a
         withdraw(renamed, base_digest="", reason="")
     assert not requests(alone)[0].confirmed
     withdraw(alone.agent.settings, base_digest="", reason="")
-    assert earliest_deadline(alone.agent.state.ledger) == 0
+    assert unconfirmed_deadline(alone.agent.state.ledger) == 0
     rejoin(alone.agent.state, base_digest="")
     alone.run(3)
     assert alone.agent.state.ledger.active_vectors()
 
 
 def test_replay_under_another_name_confirms_nothing(alone, hospital, pass_days):
-    erase(alone, exclude(alone))
+    with outage(), pytest.raises(DataVectorError, match="NOT confirmed"):
+        erase(alone, exclude(alone))
     pass_days(29)
     renamed = alone.agent.settings.model_copy(update={"tls": hospital("south").agent.settings.tls})
     with runtime.open_agent(renamed) as agent:
-        erasures.withdraw_due_erasures(agent)
+        keep_deadlines(agent)
     assert [(bool(request.withdrawn), request.confirmed) for request in requests(alone)] == [(True, "")]
-
-
-def test_results_under_a_former_name_are_neither_listed_nor_confirmed(evaluator, members):
-    state = evaluator.agent.state
-    patient = exclude(evaluator, "test")
-    with outage("RepeatWithdrawal"), pytest.raises(DataVectorError, match="NOT confirmed"):
-        erase(evaluator, exclude(evaluator, "test"), days=0)
-    Identity.read(state).write(state, former_evaluations=frozenset(requests(evaluator)[0].results))
-    erasures.withdraw_due_erasures(Agent(evaluator.agent.settings, evaluator.agent.client, Metrics()))
-    assert not requests(evaluator)[0].confirmed
-    state.ledger.append(next(entry for entry in state.ledger.entries() if "validation" in (entry.payload or ())))
-    with pytest.raises(Refused, match="another name"):
-        erase(evaluator, patient, days=0)
-
-
-def test_equal_results_that_are_sent_again_hold_the_next_patient(evaluator, members, take_turns, receiver):
-    first = exclude(evaluator, "test")
-    for hospital in members:
-        hospital.configure(training=hospital.agent.settings.training.model_copy(update={"seed": 1}))
-    take_turns(*members, evaluator, rounds=4)
-    erase(evaluator, first, days=0)
-    receiver.reconcile()
-    evaluator.run(3)
-    ledger = evaluator.agent.state.ledger
-    sent = [entry.sha256 for entry in ledger.entries() if "validation" in (entry.payload or ())]
-    assert sent[-1] == sent[-2]
-    assert "permanently withdraws" in erase(evaluator, exclude(evaluator, "test"), days=0)
-    assert ledger.active_results() == []
-
-
-def test_question_about_unknown_vectors_does_not_confirm_a_restored_store(alone, receiver):
-    patient = exclude(alone)
-    alone.agent.state.ledger.path.unlink()
-    marker = receiver.store.root / UNCONFIRMED_FOLDER / "north"
-    marker.parent.mkdir()
-    marker.touch()
-    with pytest.raises(Refused, match="the ledger lacks"):
-        erase(alone, patient, days=0)
-    assert marker.exists()
 
 
 def test_repeat_names_only_the_models_of_its_own_list(members, receiver, take_turns):
@@ -622,13 +760,14 @@ def test_vector_that_is_sent_while_the_person_reads_is_listed(alone):
         alone.run(1)
         return True
 
-    erase_patients(alone.agent.settings, Order([exclude(alone)], 28 * DAY), is_confirmed)
+    erase_patients(alone.agent.settings, Order([pick(alone)], 28 * DAY), is_confirmed)
     assert len(requests(alone)[0].vectors) == 2
 
 
 def test_upload_with_the_patient_that_no_request_lists_calls_for_another(alone):
     patient = exclude(alone)
-    erase(alone, patient)
+    with outage(), pytest.raises(DataVectorError, match="NOT confirmed"):
+        erase(alone, patient)
     path = alone.agent.state.ledger.path
     ((_, sha256),) = requests(alone)[0].vectors
     before, entry, after = path.read_text().partition('"what": "erasure"')
@@ -679,43 +818,35 @@ def test_outage_across_the_deadline_ends_the_personalised_model(members, pass_da
     assert requests(north)[0].confirmed
 
 
-def test_agent_that_cannot_start_keeps_the_deadline(alone, pass_days, monkeypatch):
-    erase(alone, exclude(alone))
-    pass_days(29)
+def test_agent_that_cannot_start_sends_the_request(alone, monkeypatch):
+    with outage(), pytest.raises(DataVectorError, match="NOT confirmed"):
+        erase(alone, exclude(alone))
     for name in ("configure_logging", "redact_labels"):  # they would outlast this test
         monkeypatch.setattr(main, name, lambda *_: None)
     with pytest.raises(DataVectorError):
         main.run(alone.agent.settings.model_copy(update={"datasheet": alone.folder / "missing.toml"}), once=True)
-    assert requests(alone)[0].confirmed
+    assert requests(alone)[0].received
 
 
-def test_offline_hospital_is_confirmed_and_replaced_through_bundles(members, make_a_trip, receiver):
-    north, _ = members
+def test_offline_hospital_replaces_its_uploads_first(members, make_a_trip, receiver, pass_days):
+    north, south = members
     make_a_trip()
-    patient = exclude(north)
-    with pytest.raises(UsageError, match="cannot have its uploads replaced"):
-        erase(north, patient)
+    patient = pick(north)
     with pytest.raises(DataVectorError, match="NOT confirmed"):
-        erase(north, patient, days=0)
+        erase(north, patient)
     (request,) = requests(north)
     assert listed_digests(request) == stored_digests(receiver)
-    assert "has not confirmed" in missing(north, patient)
-    for _ in range(3):
+    assert "has NOT confirmed" in missing(north, patient)
+    for trip in range(6):
+        pass_days(trip / 2)
         make_a_trip()
-    receiver.reconcile()
+        receiver.reconcile()
+        south.run(1)
+        receiver.reconcile()
+        assert not served(receiver).status.is_interim
     assert missing(north, patient) == ""
-    assert len(stored_digests(receiver)) == 1
+    assert served(receiver).hospitals == ("north", "south")
     assert stored_digests(receiver).isdisjoint(listed_digests(request))
-
-
-def test_offline_hospital_that_has_lost_uploads_asks_the_aggregator_first(alone, tmp_path):
-    record_lost_uploads(alone.agent.state)
-    patient = exclude(alone)
-    (tmp_path / "stick").mkdir()
-    alone.configure(aggregator="", offline_dir=tmp_path / "stick")
-    with pytest.raises(NotReady):
-        erase(alone, patient, days=0)
-    assert requests(alone) == []
 
 
 def test_spooled_work_stays_out_of_the_bundle_once_it_is_withdrawn(tmp_path):
@@ -726,48 +857,34 @@ def test_spooled_work_stays_out_of_the_bundle_once_it_is_withdrawn(tmp_path):
     assert not ledger.may_send("first")
 
 
-def test_reply_from_before_the_withdrawal_confirms_nothing(alone):
-    erase(alone, exclude(alone))
-    (request,) = requests(alone)
-    stored_reply = alone.agent.client.preview_erasure(request.vectors)
-    erasures.begin_withdrawal(alone.agent.state, request)
-    assert "older than its withdrawal" in erasures.confirm(alone.agent, request, stored_reply)
-
-
-def test_results_stay_in_the_replay_until_it_is_confirmed(evaluator):
-    ledger = evaluator.agent.state.ledger
-    with outage("RepeatWithdrawal"), pytest.raises(DataVectorError, match="NOT confirmed"):
-        erase(evaluator, exclude(evaluator, "test"), days=0)
-    ledger.append(next(entry for entry in ledger.entries() if "validation" in (entry.payload or ())))  # and it is lost
-    assert evaluator.agent.client.replay_withdrawals().results == requests(evaluator)[0].results
-
-
 def test_retraining_that_is_asked_for_again_gives_another_vector(without_retraining, north):
     north.run(2)
     phase = north._loop._participant.phase
     request = RetrainingRequest.from_message(Network(last_sequence=1))
     guard = ConsentGuard(north.agent.settings, phase.inputs.base, north.agent.stop)
     retrain(north.agent, phase.inputs, request, phase.vector, guard)
-    erase(north, exclude(north, "test"), days=0)
+    erase(north, exclude(north), days=0)
     retrain(north.agent, phase.inputs, request, phase.vector, guard)
     assert len(north.agent.state.ledger.active_vectors()) == 1
 
 
-def test_record_waits_for_the_copies_of_the_images_of_this_patient_alone(alone, caplog):
+def test_record_waits_for_the_copies_of_the_images_of_this_patient_alone(alone, receiver, caplog):
     patient = exclude(alone)
     erase(alone, patient)
-    assert "its copies of the images; the uploads are withdrawn once the hospitals" in missing(alone, patient)
+    assert "its copies of the images; the aggregator withdraws the uploads once" in missing(alone, patient)
+    receiver.reconcile()
     alone.run(3)
     assert "earlier uploads still contain" not in caplog.text
     (record,) = answer(alone, patient).erasures
-    assert (record.is_complete, record.is_late, record.excluded) == (True, False, record.requested)
+    assert (record.is_complete, record.is_late) == (True, False)
     exclude(alone)
     assert missing(alone, patient) == ""
 
 
 def test_record_says_that_the_deadline_was_missed(alone):
     patient = exclude(alone)
-    erase(alone, patient, days=-1)
+    with outage(), pytest.raises(DataVectorError, match="NOT confirmed"):
+        erase(alone, patient, days=-1)
     for _ in range(2):
         assert "MISSED" in "".join(answer(alone, patient).erasures[0].describe())
         alone.run(1)

@@ -8,9 +8,9 @@ from math import inf
 import pytest
 from typer.testing import CliRunner
 
-from agent.erasures import repeat_withdrawals
 from agent.evaluation.evaluate import evaluate
 from agent.participant.polling import poll_aggregator
+from agent.patient.scheduling import repeat_withdrawals
 from agent.transport.withdrawal_replay import WithdrawalReplay
 from aggregator.control.planning.input_status import mark_quarantined
 from aggregator.resources.common import utc_now

@@ -52,8 +52,9 @@ def first_in(hospital, split):
 
 def add_patient(hospital, name):
     """Add an image that waits."""
-    draw_images(hospital.folder.with_name("new"), seed=len(hospital.patients), images=2)
-    new = min(hospital.folder.with_name("new").rglob("*.png"))
+    folder = hospital.folder.with_name(f"new-{len(hospital.patients)}")
+    draw_images(folder, seed=1000 + len(hospital.patients), images=2)
+    new = min(folder.rglob("*.png"))
     file = new.rename(hospital.folder / new.parent.name / f"new-{len(hospital.patients)}.png")
     hospital.patients[file.read_bytes()] = name
     hospital.write_manifest()
@@ -187,10 +188,11 @@ def test_restored_folder_answers_as_before_unless_it_lacks_a_vector(north, is_ou
     assert ask(north, first_in(north, "train")[1]).verdict is Verdict.USED
 
 
-def test_evaluator_remembers_an_excluded_patient_and_doubts_after_a_restore(members, consenting, authority):
+def test_evaluator_remembers_an_excluded_patient_and_doubts_once_it_has_lost_an_upload(members, consenting, authority):
     issue_hospital(authority, "east")
     east = consenting("east")
     east.configure(training=Training(enabled=False, device="cpu"))
+    before_the_upload = back_up(east.agent.state)
     east.run_once()
     file, patient = first_in(east, "test")
     file.unlink()
@@ -199,8 +201,12 @@ def test_evaluator_remembers_an_excluded_patient_and_doubts_after_a_restore(memb
     assert ask(east, patient).patient.uses == [Use.TEST]
     assert ask(east, "nobody").verdict is Verdict.NEVER_SEEN
     restore(east.agent.state, back_up(east.agent.state))
+    assert ask(east, "nobody").verdict is Verdict.UNKNOWN
     east.run_once()
-    assert [ask(east, name).verdict for name in (patient, "nobody")] == [Verdict.USED, Verdict.UNKNOWN]
+    assert [ask(east, name).verdict for name in (patient, "nobody")] == [Verdict.USED, Verdict.NEVER_SEEN]
+    restore(east.agent.state, before_the_upload)
+    east.run_once()
+    assert [ask(east, name).verdict for name in (patient, "nobody")] == [Verdict.UNKNOWN, Verdict.UNKNOWN]
 
 
 def test_withdrawal_is_unconfirmed_until_the_aggregator_has_heard_of_it(north):

@@ -27,6 +27,7 @@ from aggregator.resources.policy import MergePolicy, PolicySpec, PolicyStatus
 from aggregator.resources.update import StepName, UpdateReason, UpdateStatus
 from aggregator.resources.vector import DataVector, VectorStatus, last_sequence
 from aggregator.resources.version import ModelVersion, Phase
+from aggregator.store.scheduled_withdrawals import ScheduledWithdrawal
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.release.pooled_results import evaluate_reference_set
 from tests.aggregator.samples import BASE, START, at, evaluation, policy, vector, withdraw
@@ -159,7 +160,7 @@ class Planner:
 
     # --- What hospitals do
 
-    def upload(self, hospitals: str, *, mark: int = 0, **fields: Any) -> None:
+    def upload(self, hospitals: str, **fields: Any) -> None:
         """Upload a first vector of new images from each hospital, all at once."""
         base = self.state.base.digest
         vectors = []
@@ -167,8 +168,19 @@ class Planner:
             sequence = last_sequence(self.state.vectors, hospital, base) + 1
             content = f"{hospital}-{sequence}" + ("" if base == BASE.digest else "-moved")
             vectors.append(vector(hospital, sequence, at=self.seconds, base=base, content=content, **fields))
-        marks = {uploaded.name: mark for uploaded in vectors if mark}
-        self.change(*vectors, marks={**self.state.marks, **marks})
+        self.change(*vectors)
+
+    def erase(self, hospital: str, within: float = 28 * DAY) -> None:
+        """Schedule the withdrawal of all of a hospital's vectors."""
+        specs = [vector.spec for vector in self.state.vectors if vector.spec.hospital == hospital]
+        erasure = ScheduledWithdrawal(
+            hospital=hospital,
+            name="request",
+            requested_at=at(self.seconds),
+            deadline=at(self.seconds + within),
+            vectors=frozenset((spec.base_model_ref, spec.artifact.digest) for spec in specs),
+        )
+        self.change(erasures=(*self.state.erasures, erasure))
 
     def top_up(self, hospital: str) -> None:
         self.upload(hospital, top_up_of=self.state.first_vectors[hospital].data_sequence)

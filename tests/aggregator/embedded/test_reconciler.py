@@ -27,7 +27,6 @@ from aggregator.embedded.status import print_status
 from aggregator.receiver.resource_view import ResourceView
 from aggregator.resources.common import UNIX_EPOCH, utc_now
 from aggregator.resources.version import Phase
-from aggregator.store.disk_reserve import RESERVE_FILE
 from aggregator.store.files import ESSENTIAL_RELEASE_FILES, Store
 from aggregator.store.inbox import View
 from datavector.artifacts.base_model import BaseModelFolder
@@ -35,6 +34,7 @@ from datavector.errors import ApiConflict, ApiRejected, DiskFull, ObjectMissing
 from datavector.release.lineage import read_description
 from datavector.release.verify import verify_release
 from datavector.status.overview import OVERVIEW_FILE
+from datavector.utils.disk_reserve import RESERVE_FILE
 from datavector.utils.fs import sha256_file
 from datavector.wire.v1.exchange_pb2 import WithdrawRequest
 from tests.aggregator.reconciling import reconciling, wait_for_merge

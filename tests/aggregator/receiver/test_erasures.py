@@ -1,17 +1,20 @@
-"""Erasure by replacement over gRPC: the mark, the vectors that are still needed, and the withdrawal of a list."""
+"""Scheduled withdrawals over gRPC: when the aggregator carries them out, and what its account says."""
 
 from __future__ import annotations
+
+from datetime import UTC, datetime, timedelta
+from unittest.mock import Mock
 
 import pytest
 
 from agent.transport.upload import upload
+from aggregator.control.planning.erasures import HANDOVER
 from aggregator.resources.version import Phase
-from aggregator.store.files import RESTORED_MARKER
-from aggregator.store.marks import read_marks
-from datavector.errors import ArtifactError, ProtocolError
-from datavector.wire.poll_reply import PollReply
-from datavector.wire.v1.exchange_pb2 import Network, SentVector, WithdrawReply, WithdrawRequest
-from tests.agent.transport.offline_hospital import OfflineHospital
+from aggregator.store.backup import restore, save
+from aggregator.store.scheduled_withdrawals import read_scheduled
+from datavector.errors import NotReady, ProtocolError
+from datavector.utils.clock import DAY, utc_now
+from datavector.wire.v1.exchange_pb2 import Erasure, Network, SentVector
 from tests.aggregator.receiver.test_generations import HOSPITALS, Federation, base, start  # noqa: F401  fixtures
 from tests.peers.serving import policy_for_base
 
@@ -27,109 +30,136 @@ def federation(start) -> Federation:  # noqa: F811
     return started
 
 
-def replacement(federation: Federation, hospital: str, mark: int = 2, sequence: int = 3):
-    path, info = federation.vector(hospital, Network(last_sequence=sequence - 1))
-    info.erases_through = mark
-    return path, info
+@pytest.fixture
+def wait(monkeypatch):
+    """A function that moves the aggregator's clock on."""
+    waits = []
+    clock = Mock(now=lambda _: sum(waits, datetime.now(UTC)))
+    monkeypatch.setattr("datavector.utils.clock.datetime", clock)
+    return waits.append
 
 
-def needed(federation: Federation, hospital: str, *held: str, serves=None) -> set[tuple[str, str]] | None:
-    return PollReply.from_message(federation.clients[hospital].poll("small", held, serves=serves)).needed_vectors
-
-
-def test_listed_vectors_are_needed_until_clients_and_followers_have_moved_on(federation):
-    receiver, north = federation.receiver, federation.clients["north"]
-    old = receiver.release()
-    listed = set(north.ledger.vectors())
-    assert needed(federation, "west", old.name)
-    upload(north, *replacement(federation, "north"))
-    federation.answer("south", "west")
-    receiver.reconcile()
-    federation.poll_and_train("south")  # the top-up
-    assert "the erasure of north waits for" in receiver.registry.policies()[0].condition("ErasuresDone").message
-    assert needed(federation, "north") == listed
-    assert federation.start_model("west").version == receiver.release().name, "the vector replaces none in its slot"
-
-    new = federation.retrain(*HOSPITALS)
-    assert new.is_served
-    assert needed(federation, "west", old.name)
-    assert listed < needed(federation, "north")
-    for serves in (None, old.name):  # west has evaluated both; an older agent does not say which it serves
-        assert needed(federation, "west", old.name, new.name, serves=serves)
-        assert listed < needed(federation, "north")
-    for serves in ("", new.name):
-        assert needed(federation, "west", old.name, new.name, serves=serves)
-        assert needed(federation, "north") == set(north.ledger.vectors()) - listed
-
-    sent = [SentVector(base_digest=digest, sha256=sha256) for digest, sha256 in listed]
-    reply = north.unary("RepeatWithdrawal", WithdrawRequest(sent=sent), WithdrawReply)
-    assert reply.withdraws_results
-    assert old.name in reply.revoked_versions
-    assert receiver.release().name == new.name
-    assert {version.name for version in receiver.registry.versions() if version.status.phase is Phase.REVOKED} == set(
-        reply.revoked_versions
+def request(federation: Federation, within=28 * DAY, *, sender="north", **fields) -> Erasure:
+    """Ask for the withdrawal of north's first two vectors, and return the aggregator's copy."""
+    vectors = [
+        SentVector(base_digest=digest, sha256=sha256) for digest, sha256 in federation.clients["north"].ledger.vectors()
+    ]
+    erasure = Erasure(
+        **{"name": "a", "deadline": int((utc_now() + within).timestamp()), "vectors": vectors[:2]} | fields
     )
-    assert len(receiver.store.blobs()) == 6
+    return federation.clients[sender].replay_withdrawals([erasure]).account.erasures[0]
 
 
-def test_vector_is_needed_while_another_policy_serves_it(federation):
-    receiver = federation.receiver
-    other = policy_for_base(federation.base, generations={"most": 0}, trigger={"quietPeriodSeconds": 0})
-    other = other.model_copy(update={"metadata": other.metadata.model_copy(update={"name": "other"})})
-    receiver.registry.set_policies([other])
-    receiver.reconcile()
-    first, _ = federation.clients["north"].ledger.vectors()
-    assert needed(federation, "north") == {first}
-
-
-def test_vectors_of_a_model_that_is_withheld_after_a_restore_stay_needed(federation):
-    before = needed(federation, "north")
-    (federation.receiver.store.root / RESTORED_MARKER).touch()
-    assert needed(federation, "north") == before != set()
-
-
-def test_mark_must_be_below_the_sequence_of_a_first_vector(start):  # noqa: F811
-    federation = start()
-    federation.send(*HOSPITALS)
-    federation.receiver.release()
-    path, retrained = federation.vector("north", federation.start_model("north"))
-    retrained.erases_through = 1
-    for announced in ((path, retrained), replacement(federation, "north", mark=3)):
-        with pytest.raises(ProtocolError, match="erasure mark"):
-            upload(federation.clients["north"], *announced)
-    assert not read_marks(federation.receiver.store)
-
-
-@pytest.mark.parametrize("top_up_of", [0, 1])
-def test_replacement_is_no_top_up_of_a_listed_vector(federation, top_up_of):
-    upload(federation.clients["south"], *replacement(federation, "south", mark=0))
-    federation.answer("west")
+def is_withdrawn(federation: Federation) -> bool:
     federation.receiver.reconcile()
-    assert federation.clients["north"].poll().HasField("anew"), "it is asked for a top-up"
-    path, info = replacement(federation, "north")
-    info.top_up_of = top_up_of
-    name = upload(federation.clients["north"], path, info).vector
-    (vector,) = (vector for vector in federation.receiver.records.vectors() if vector.name == name)
-    assert vector.spec.top_up_of is None
+    return bool(federation.clients["north"].poll().account.erasures[0].withdrawn)
 
 
-def test_store_keeps_the_marks_of_stored_vectors_but_not_those_of_abandoned_uploads(federation):
-    north, store = federation.clients["north"], federation.receiver.store
-    first = upload(north, *replacement(federation, "north")).vector
-    path, info = replacement(federation, "north", sequence=4)
-    info.sha256 = "0" * 64
-    with pytest.raises(ArtifactError, match="SHA-256"):
-        upload(north, path, info)
-    assert len(read_marks(store)) == 2
-    second = upload(north, *replacement(federation, "north", mark=3, sequence=5)).vector
-    assert read_marks(store) == {first: 2, second: 3}
+def replace_model(federation: Federation, old):
+    """West's own server stays with the `old` model."""
+    upload(federation.clients["north"], *federation.vector("north", Network(last_sequence=2)))
+    federation.receiver.reconcile()
+    federation.clients["south"].poll()
+    federation.receiver.reconcile()
+    federation.poll_and_train("west")  # the top-up
+    for hospital, parent in {name: federation.start_model(name) for name in HOSPITALS}.items():
+        upload(federation.clients[hospital], *federation.vector(hospital, parent))
+    federation.clients["west"].poll(held=[old.name], serves=old.name)
+    new = federation.receiver.release()
+    assert new.is_served
+    return new
 
 
-def test_mark_arrives_in_an_offline_bundle(federation, authority, tmp_path):
-    south = OfflineHospital(tmp_path, authority, federation.clients["north"])
-    south.sync()
-    south.round_trip()
-    with south.open_client() as client:
-        upload(client, *replacement(federation, "south"))
-    south.relay()
-    assert [*read_marks(federation.receiver.store).values()] == [2]
+@pytest.mark.parametrize("moves_on", [True, False])
+def test_vectors_go_once_clients_and_followers_have_had_time_to_move_on(federation, wait, moves_on):
+    receiver = federation.receiver
+    old = receiver.release()
+    request(federation)
+    assert not is_withdrawn(federation)
+    assert receiver.registry.policies()[0].status.update.reason == "Erasure"
+    new = replace_model(federation, old)
+    federation.clients["west"].poll(held=[old.name, new.name], serves=old.name)
+    wait(10 * HANDOVER)
+    assert not is_withdrawn(federation)
+    assert "waits for west to move on" in receiver.registry.policies()[0].condition("ErasuresDone").message
+    if moves_on:
+        federation.clients["west"].poll(held=[old.name, new.name], serves=new.name)
+    else:
+        wait(DAY)
+    assert not is_withdrawn(federation)
+    wait(HANDOVER)
+    assert is_withdrawn(federation)
+    revoked = {version.name for version in receiver.registry.versions() if version.status.phase is Phase.REVOKED}
+    assert old.name in revoked == {*request(federation).revoked_versions}
+    assert (receiver.release().name, len(receiver.store.blobs())) == (new.name, 6)
+
+
+def test_vectors_stay_while_another_policy_serves_them(federation, wait):
+    receiver = federation.receiver
+    (policy,) = receiver.registry.policies()
+    other = policy_for_base(federation.base, generations={"most": 0})
+    other = other.model_copy(update={"metadata": other.metadata.model_copy(update={"name": "other"})})
+    receiver.registry.set_policies([policy, other])
+    served = receiver.release("other")
+    receiver.registry.set_policies(
+        [policy, other.model_copy(update={"spec": other.spec.model_copy(update={"suspend": True})})]
+    )
+    receiver.registry.remove(receiver.release())
+    request(federation)
+    wait(20 * DAY)
+    receiver.reconcile()
+    assert [erasure.withdrawn_at for erasure in read_scheduled(receiver.store.root)] == [None]
+    assert receiver.release("other").name == served.name
+
+
+def test_receiver_stops_serving_at_the_deadline_without_the_reconciler(federation, wait):
+    south = federation.clients["south"]
+    request(federation, within=DAY)
+    wait(DAY - timedelta(minutes=1))
+    version = south.describe_release().version
+    wait(timedelta(minutes=1))
+    with pytest.raises(NotReady):
+        south.describe_release()
+    assert south.poll(held=[version]).revoked == [version]
+
+
+def test_deadline_can_only_be_shortened(federation):
+    deadlines = [request(federation, days * DAY).deadline for days in (20, 30, 10, 15)]
+    assert [round((deadline - utc_now().timestamp()) / 86400) for deadline in deadlines] == [20, 20, 10, 10]
+    assert request(federation, withdrawn=1).withdrawn
+
+
+def test_request_lists_no_other_hospitals_vectors(federation):
+    served = federation.receiver.release().name
+    assert request(federation, 0 * DAY, sender="south").revoked_versions == []
+    assert federation.receiver.release().name == served
+
+
+@pytest.mark.parametrize(
+    "fields", [{"name": "../a"}, {"deadline": 2**63}, {"results": ["a/b"]}, {"base_digests": ["a"]}], ids=str
+)
+def test_invalid_request_is_refused(federation, fields):
+    with pytest.raises(ProtocolError, match="an erasure has an invalid"):
+        request(federation, **fields)
+    assert read_scheduled(federation.receiver.store.root) == []
+
+
+def test_restore_of_an_older_backup_keeps_the_request(federation, tmp_path):
+    root = federation.receiver.store.root
+    save(str(tmp_path / "backups"), root, keep_days=30)
+    (manifest,) = (tmp_path / "backups/copies").iterdir()
+    earlier = datetime.now(UTC) - timedelta(minutes=1)
+    manifest.rename(manifest.with_stem(f"{earlier:%Y%m%dT%H%M%SZ}"))
+    request(federation)
+    save(str(tmp_path / "backups"), root, keep_days=30)
+    restore(str(tmp_path / "backups"), tmp_path / "restored", at=earlier, if_empty=True)
+    assert read_scheduled(tmp_path / "restored") == read_scheduled(root) != []
+
+
+def test_account_has_only_the_callers_uploads(federation):
+    request(federation)
+    south = federation.clients["south"]
+    account = south.poll().account
+    assert {(vector.base_digest, vector.sha256) for vector in account.vectors} == {*south.ledger.vectors()}
+    assert (account.erasures, account.base_digests) == ([], [federation.base.digest])
+    assert south.describe().policies[0].account == account

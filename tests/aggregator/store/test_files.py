@@ -245,7 +245,7 @@ def test_folders_with_hospital_data_are_accessible_to_owner_only(store):
     modes = {path.name: stat.S_IMODE(path.stat().st_mode) for path in store.root.iterdir()}
     assert {name for name, mode in modes.items() if mode & 0o077 == 0} == {
         "uploads", "inbox", "withdrawn", "blobs", "versions", "released", "seen", "denials", "overview", "post",
-        "agents", "marks",
+        "agents",
     }  # fmt: skip
 
 

@@ -25,7 +25,6 @@ from aggregator.store.backup import BackupRepository, restore
 from aggregator.store.backup_layout import parse_backup_time
 from aggregator.store.files import STORE_MARKER, Store
 from aggregator.store.inbox import Inbox, View
-from aggregator.store.marks import read_marks
 from aggregator.store.migrations import migrate
 from aggregator.store.updates import read_agents
 from datavector.errors import UsageError
@@ -39,7 +38,7 @@ from tests.released.recording import unpack
 FIRST_RELEASE = "609bb02"
 QUEUED = vector("centre")
 QUEUED_WITHDRAWAL = vector("guest", withdrawn=True)
-KEPT_FOLDERS = ("bases", "blobs", "marks", "released", "releases", "versions", "withdrawn")
+KEPT_FOLDERS = ("bases", "blobs", "released", "releases", "versions", "withdrawn")
 
 
 def recorded_store(name: str, folder: Path) -> Path:
@@ -92,7 +91,6 @@ def contents(root: Path) -> dict[str, Any]:
             "view": View.read(root) if (root / "view.json").exists() else None,
             "inbox": {name: inbox.read(name) for name in inbox.names()},
             "withdrawn": set(inbox.withdrawn()),
-            "marks": read_marks(Store(root)),
             "agents": read_agents(Store(root), "trial"),
         }
 
@@ -111,7 +109,7 @@ def test_migration_loses_nothing_when_killed_at_any_write(name: str, tmp_path: P
     expected = contents(finished)
     assert all(stored.spec.accepted for stored in expected["registry"].vectors)
     assert expected["inbox"] == {QUEUED.name: QUEUED}
-    assert bool(expected["marks"]) == ("erasures" in name)
+    assert not (finished / "marks").exists()
     if name == FIRST_RELEASE:
         assert QUEUED_WITHDRAWAL.spec.artifact.digest in expected["withdrawn"]
     else:

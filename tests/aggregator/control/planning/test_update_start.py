@@ -51,7 +51,7 @@ def test_minimum_interval_that_began_under_a_clock_in_the_future_is_over():
     ("event", "reason"),
     [
         (lambda planner: planner.upload("d"), UpdateReason.JOINING_HOSPITAL),
-        (lambda planner: planner.upload("a", mark=2), UpdateReason.ERASURE),
+        (lambda planner: planner.erase("a"), UpdateReason.ERASURE),
         (lambda planner: planner.withdraw("c"), UpdateReason.WITHDRAWAL),
         (lambda planner: planner.change(without_file(planner.vector("a-2"))), UpdateReason.INPUT_LOST),
         (lambda planner: planner.change(planner.newest.with_phase(Phase.SUPERSEDED, now=at(60))), "InputLost"),
@@ -122,7 +122,7 @@ def test_accepted_vector_begins_an_update():
     ("event", "reason"),
     [
         (lambda planner: planner.withdraw("c"), UpdateReason.WITHDRAWAL),
-        (lambda planner: planner.upload("a", mark=1), UpdateReason.ERASURE),
+        (lambda planner: planner.erase("a"), UpdateReason.ERASURE),
         (lambda planner: planner.edit(method={"name": "mean"}), UpdateReason.ADMIN_ACTION),
         (lambda planner: planner.delete(planner.update.version), UpdateReason.ADMIN_ACTION),
         (lambda planner: planner.change(without_weights=frozenset({planner.update.version})), UpdateReason.INPUT_LOST),
@@ -258,7 +258,8 @@ def test_deleting_a_failed_retraining_merges_its_vectors_again():
 
 def test_erasure_leaves_out_an_absent_hospitals_vector_that_depends_on_the_listed_ones():
     planner = Planner.with_model()
-    planner.upload("a", mark=2)
+    planner.erase("a")
+    planner.upload("a")
     planner.top_up("b")
     planner.wait(DAY)
     planner.retrain("ab")
@@ -266,22 +267,45 @@ def test_erasure_leaves_out_an_absent_hospitals_vector_that_depends_on_the_liste
     assert planner.newest.vector_names == {"a-3", "b-3", "c-1", "a-4", "b-4"}
 
 
-def test_second_erasure_waits_for_the_update_of_the_first():
+def test_erasure_awaits_the_replacement_and_goes_on_without_it_at_the_steps_deadline():
+    planner = Planner.with_model()
+    planner.erase("a")
+    planner.have_nothing_new("abc")
+    assert planner.awaited == "a"
+    planner.wait(DAY)
+    planner.top_up("b")
+    planner.top_up("c")
+    assert planner.merges[-1] == "b-3 c-3"
+
+
+def test_merge_that_is_being_built_from_a_listed_vector_is_given_up():
+    planner = Planner(expectedMembers=[*"ab"])
+    planner.ends_jobs = False
+    planner.upload("ab")
+    planner.erase("a")
+    assert (planner.state.pending, planner.awaited) == ((), "a")
+
+
+def retraining_for_an_erasure() -> Planner:
     planner = Planner.with_model("ab")
-    planner.upload("a", mark=2)
+    planner.erase("a")
+    planner.upload("a")
     planner.top_up("b")
     planner.retrain("b")
-    planner.upload("b", mark=4)
+    return planner
+
+
+def test_second_erasure_waits_for_the_update_of_the_first():
+    planner = retraining_for_an_erasure()
+    planner.erase("b", within=29 * DAY)
+    planner.upload("b")
     planner.retrain("a")
     assert (planner.update.number, planner.asked) == (2, "b"), "b's retrained vector is listed too"
     planner.finish("b")
-    planner.evaluate("a")
     assert latest(planner) == (3, UpdateReason.ERASURE)
 
 
-def test_quarantined_replacement_lists_nothing():
-    planner = Planner.with_model("ab")
-    planner.outliers = {"a-3"}
-    planner.upload("a", mark=2)
-    planner.top_up("b")
-    assert planner.update.outcome is Outcome.UNCHANGED
+def test_second_erasure_with_an_earlier_deadline_does_not_wait():
+    planner = retraining_for_an_erasure()
+    planner.erase("b", within=10 * DAY)
+    assert latest(planner) == (3, UpdateReason.ERASURE)

@@ -497,7 +497,8 @@ def test_finished_model_is_replaced_only_by_a_last_model():
 
 def test_last_model_is_finished_once_its_update_is_replaced_and_a_parent_is_not():
     planner = retraining()
-    planner.upload("a", mark=1)
+    planner.erase("a")
+    planner.upload("a")
     assert planner.state.served.status.is_interim
     planner.upload("bc")
     planner.retrain("abc")

@@ -128,9 +128,12 @@ def test_details_are_in_conditions():
     planner = Planner.with_model()
     planner.outliers = {"c-3"}
     planner.report("b", failure="disk")
-    planner.upload("a", mark=2)
-    planner.upload("bc")
+    planner.erase("a")
+    planner.upload("abc")
     messages = {condition.type: condition.message for condition in planner.status.conditions}
     assert messages["UploadsUsed"].startswith("c-3 is quarantined: it is outsized; accept it with")
     assert messages["AgentsWorking"] == "trying again after a failure: b (disk)"
-    assert messages["ErasuresDone"] == "the erasure of a waits for a model without its old vectors to be served"
+    assert messages["ErasuresDone"].startswith(
+        "an erasure of a waits for a model without its old vectors to be served, until"
+    )
+    assert planner.status.erasure_deadline == planner.state.erasures[0].deadline

@@ -629,6 +629,10 @@ spec:
                     description: When trigger.minIntervalSeconds lets new data begin one; absent if it does now.
                     type: string
                     format: date-time
+              erasureDeadline:
+                description: When an erasure revokes the served version, unless another has replaced it.
+                type: string
+                format: date-time
               training:
                 description: The training that hospitals are asked for.
                 type: object

@@ -1,0 +1,158 @@
+"""Works out an erasure in memory: whom it excludes, and which uploads it lists."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Sequence
+from dataclasses import dataclass
+from datetime import timedelta
+from pathlib import Path
+
+from agent.data.patient_record import Gap
+from agent.patient.answer import SPELLING_USED, Answer, PatientLookup
+from agent.patient.erasure_record import unlisted_uploads
+from agent.patient.exclusion import Exclusion, Person
+from agent.patient.request import OTHER_PERSON, UNKNOWN_ID, ErasureRequest
+from agent.patient.scheduling import own_bases, unknown_uploads
+from agent.transport.disclosure_ledger import timestamp
+from agent.uploads import Upload
+from datavector.data.index.patient_lookup import spelling_keys
+from datavector.errors import DataError, UsageError
+from datavector.utils.clock import utc_now
+from datavector.wire.v1.exchange_pb2 import Account
+
+
+@dataclass(frozen=True)
+class Order:
+    """What a person asks for.
+
+    Attributes:
+        patients: the IDs.
+        within: the time to the deadline.
+        options: those of OTHER_PERSON and UNKNOWN_ID that are given.
+        images: files of the only patient.
+        repeats: the name of a request whose patients the state folder has forgotten, and who are these.
+    """
+
+    patients: Sequence[str]
+    within: timedelta
+    options: Sequence[str] = ()
+    images: Sequence[Path] = ()
+    repeats: str = ""
+
+
+class Plan:
+    """Adds an order's exclusions to the lookup's record, which the caller may write.
+
+    Attributes:
+        requests: those to record: the patients' open ones, and a new one unless those cover everything.
+        people: all in the data who are excluded by this order.
+        image_count: their images, with those that have left the data.
+        unseen: the positions, from 1, of the IDs for which there is no evidence.
+    """
+
+    def __init__(self, lookup: PatientLookup, order: Order, account: Account) -> None:
+        if order.images and len(order.patients) > 1:
+            raise UsageError("--image names the images of one patient", remedy="erase that patient alone")
+        self.lookup = lookup
+        self.order = order
+        self.answers = [lookup.answer(patient) for patient in order.patients]
+        self.people = set[Person]()
+        self.image_count = 0
+        self.unseen = list[int]()
+        deadline = (utc_now() + order.within).replace(microsecond=0)
+        bases = own_bases(lookup.state.ledger, account)
+        new = ErasureRequest(name=secrets.token_hex(4), deadline=deadline, bases=bases, requested=timestamp())
+        self._request = self._find_repeated() or new
+        self._holders = list[Upload]()
+
+        earlier = {erasure.name for answer in self.answers if answer.is_erased for erasure in answer.erasures}
+        self.requests = [request for request in lookup.requests if request.name in earlier and not request.confirmed]
+        if order.repeats:
+            self.requests = [self._request]
+        for number, answer in enumerate(self.answers, 1):
+            self._add_patient(number, answer)
+        unlisted = unlisted_uploads(self._holders, self.requests)
+        if unlisted or new.patients or new.models:
+            new.patients.update(*map(lookup.digests, order.patients))
+            new.vectors, new.results = unknown_uploads(lookup.state.ledger, account)
+            new.vectors.update((upload.base, upload.sha256) for upload in unlisted if not upload.version)
+            new.results.update(upload.version for upload in unlisted if upload.version)
+            self.requests.append(new)
+        for request in self.requests:
+            request.deadline = min(request.deadline, deadline)
+            request.options.update(order.options)
+            lookup.record.erasures.add(request.name)
+
+    def _find_repeated(self) -> ErasureRequest | None:
+        forgotten = {request.name: request for request in self.lookup.record.forgotten(self.lookup.requests)}
+        if self.order.repeats and self.order.repeats not in forgotten:
+            remedy = f"give one of {', '.join(forgotten)}" if forgotten else "leave --repeat out"
+            raise UsageError(f"the agent has not forgotten an erasure called {self.order.repeats!r}", remedy=remedy)
+        return forgotten.get(self.order.repeats)
+
+    def _add_patient(self, number: int, answer: Answer) -> None:
+        lookup, order = self.lookup, self.order
+        exclusion = self._build_exclusion(answer.id)
+        self.people |= lookup.export.find(exclusion)
+        self.image_count += len(exclusion.images)
+        is_new = self._is_new(answer, exclusion)
+        if is_new:
+            self._request.patients |= exclusion.named
+            lookup.record.exclusions.append(exclusion)
+        is_doubtful = any(doubt != SPELLING_USED for doubt in answer.doubts)
+        if not (answer.is_seen or order.images or (is_doubtful and UNKNOWN_ID in order.options)):
+            self.unseen.append(number)
+            return
+        findings = [lookup.find(exclusion.ids | exclusion.named, exclusion.images)]
+        findings += [] if OTHER_PERSON in order.options else answer.other_spellings
+        # An earlier request has listed whatever might hold the patient, and later uploads were made without them.
+        is_first = is_new and not order.repeats
+        for finding in findings:
+            uploads = lookup.uploads if is_first and is_doubtful else finding.uploads
+            self._holders += [upload for upload in uploads if is_first or upload.uses]
+            self._request.models.update(fit.name for fit in finding.personalised_models if is_new and fit.is_stored)
+
+    def _is_new(self, answer: Answer, exclusion: Exclusion) -> bool:
+        """Whether the order says more of a patient than an earlier erasure has."""
+        options = {option for erasure in answer.erasures for option in erasure.options}
+        has_new_option = UNKNOWN_ID in self.order.options and UNKNOWN_ID not in options
+        is_covered = any(
+            earlier.ids & exclusion.named
+            and earlier.images >= exclusion.images
+            and earlier.spellings >= exclusion.spellings
+            for earlier in self.lookup.exclusions(answer.id)
+        )
+        return bool(self.order.repeats) or has_new_option or not is_covered
+
+    def _build_exclusion(self, patient: str) -> Exclusion:
+        """Begin with the ID's images, and those of its former IDs. After new IDs, some of these may be others'."""
+        lookup, record = self.lookup, self.lookup.record
+        named = lookup.digests(patient)
+        given = self._read_images()
+        images = lookup.find_pixels(named) | given
+        former = lookup.owners(images) & record.absent.keys()
+        images |= lookup.find_pixels(former)
+        if Gap.NEW_IDS in record.gaps:
+            former = set()
+            if listed := lookup.export.named(named):
+                images -= lookup.export.by_image.keys() - {image for person in listed for image in person.images}
+        spellings = {*map(record.digest, spelling_keys(patient))}
+        spellings.update(*(record.patients[digest].spellings for digest in named & record.patients.keys()))
+        return Exclusion(
+            erasure=self._request.name,
+            named=named,
+            ids=named | former,
+            spellings=set() if OTHER_PERSON in self.order.options else spellings,
+            images=images | given,
+        )
+
+    def _read_images(self) -> set[str]:
+        images = set[str]()
+        for number, file in enumerate(self.order.images, 1):
+            pixels = self.lookup.read_pixels([file])
+            if not (pixels and pixels <= self.lookup.known_pixels()):
+                problem = "was never in the data" if pixels else "cannot be read"
+                raise DataError(f"image {number} of --image {problem}", remedy="give a file as it was exported")
+            images |= pixels
+        return images

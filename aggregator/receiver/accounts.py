@@ -1,0 +1,134 @@
+"""Accepts a hospital's scheduled withdrawals, and gives its agent an *account*: its uploads and requests here.
+
+The account confirms a request, and tells an agent that was restored from a backup what it has forgotten.
+
+Tests: tests/aggregator/receiver/test_erasures.py.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+from datetime import UTC, datetime
+
+from aggregator.receiver.resource_view import MAX_VECTORS_PER_WITHDRAWAL, ResourceView
+from aggregator.resources.common import utc_now
+from aggregator.store.files import Store
+from aggregator.store.result_withdrawals import ResultWithdrawals
+from aggregator.store.scheduled_withdrawals import ScheduledWithdrawal, read_scheduled
+from datavector.errors import DiskFull, ProtocolError, QuotaExceeded
+from datavector.utils.log import LogFields
+from datavector.wire.v1.exchange_pb2 import Account, Erasure, SentResults, SentVector
+
+logger = logging.getLogger(__name__)
+
+MAX_REVISIONS = 30_000  # per hospital; a request has about three
+
+
+class Accounts:
+    def __init__(self, store: Store, resources: ResourceView) -> None:
+        self._store = store
+        self._resources = resources
+
+    def accept(self, hospital: str, erasures: Collection[Erasure], *, is_leaving: bool) -> None:
+        """Store what is new in these requests, and carry out those that are due.
+
+        Args:
+            is_leaving: The hospital withdraws everything, which makes all its requests due.
+        """
+        stored = {request.name: request for request in self._requests(hospital)}
+        received = {digest for _, digest in self._vectors(hospital)}
+        for erasure in erasures:
+            earlier = stored.get(erasure.name)
+            request = _parse(hospital, erasure, received).combine(earlier)
+            is_empty = not (request.vectors or request.results)
+            is_due = bool(erasure.withdrawn) or is_empty or request.is_due(utc_now())
+            if request == earlier and (request.withdrawn_at or not is_due):
+                continue
+            if len([*self._store.root.glob(f"withdrawn/scheduled.{hospital}.*")]) >= MAX_REVISIONS:
+                raise QuotaExceeded(f"{hospital!r} has too many erasures", remedy="tell the aggregator's team")
+            if is_due:
+                self._carry_out(request)
+            else:
+                request.save(self._store.root)
+            logger.info(LogFields({"hospital": hospital, "erasure": request.name, "deadline": str(request.deadline)}))
+        for request in self._requests(hospital) if is_leaving else ():
+            if not request.withdrawn_at:
+                self._carry_out(request)
+
+    def describe(self, hospital: str, base_digests: Collection[str] = ()) -> Account:
+        """Return a hospital's account. Overdue requests are carried out first, in case the reconciler is down."""
+        for request in self._requests(hospital):
+            if request.is_due(utc_now()) and not request.withdrawn_at:
+                with suppress(DiskFull):  # its vectors count as withdrawn anyway
+                    self._carry_out(request)
+        in_force = self._vectors(hospital) - {
+            (vector.base_digest, f"sha256:{vector.sha256}") for vector in self._resources.withdrawn_vectors(hospital)
+        }
+        return Account(
+            erasures=map(_to_message, self._requests(hospital)),
+            vectors=(_sent_vector(*vector) for vector in sorted(in_force)),
+            results=self._results(hospital),
+            base_digests=base_digests,
+        )
+
+    def _requests(self, hospital: str) -> list[ScheduledWithdrawal]:
+        return [request for request in read_scheduled(self._store.root) if request.hospital == hospital]
+
+    def _carry_out(self, request: ScheduledWithdrawal) -> None:
+        request.carry_out(self._store.root, self._resources.versions(), utc_now())
+        self._resources.reload_withdrawals()
+
+    def _vectors(self, hospital: str) -> set[tuple[str, str]]:
+        """Return the base model and digest of each vector that a resource names as the hospital's."""
+        specs = (vector.spec for vector in self._resources.vectors())
+        vectors = {(spec.base_model_ref, spec.artifact.digest) for spec in specs if spec.hospital == hospital}
+        for version in self._resources.versions():
+            sources = (source for source in version.sources if source.hospital == hospital)
+            vectors.update((version.spec.base_model_ref, source.digest) for source in sources)
+        return vectors
+
+    def _results(self, hospital: str) -> Iterator[SentResults]:
+        stored = ResultWithdrawals(self._store.root).versions_with_results(hospital)
+        for version in self._resources.versions():
+            scores = version.status.evaluation  # these outlast the files
+            if version.name in stored or (scores and hospital in scores.hospitals):
+                yield SentResults(base_digest=version.spec.base_model_ref, version=version.name)
+
+
+def _parse(hospital: str, erasure: Erasure, received: Collection[str]) -> ScheduledWithdrawal:
+    vectors = frozenset((vector.base_digest, f"sha256:{vector.sha256}") for vector in erasure.vectors)
+    remedy = "use a matching version of the agent"
+    if len(vectors) + len(erasure.results) + len(erasure.base_digests) > MAX_VECTORS_PER_WITHDRAWAL:
+        raise ProtocolError(f"an erasure lists more than {MAX_VECTORS_PER_WITHDRAWAL:,} uploads", remedy=remedy)
+    try:
+        return ScheduledWithdrawal(
+            hospital=hospital,
+            name=erasure.name,
+            requested_at=datetime.fromtimestamp(erasure.requested, UTC),
+            deadline=datetime.fromtimestamp(erasure.deadline, UTC),
+            bases=frozenset(erasure.base_digests),
+            vectors=vectors,
+            verified=frozenset(digest for _, digest in vectors if digest in received),
+            results=frozenset(erasure.results),
+        )
+    except (ValueError, OverflowError, OSError) as error:
+        raise ProtocolError("an erasure has an invalid name, time or digest", remedy=remedy) from error
+
+
+def _to_message(request: ScheduledWithdrawal) -> Erasure:
+    return Erasure(
+        name=request.name,
+        requested=int(request.requested_at.timestamp()),
+        deadline=int(request.deadline.timestamp()),
+        base_digests=sorted(request.bases),
+        vectors=(_sent_vector(*vector) for vector in sorted(request.vectors)),
+        results=sorted(request.results),
+        withdrawn=int(request.withdrawn_at.timestamp()) if request.withdrawn_at else 0,
+        revoked_versions=sorted(request.revoked),
+    )
+
+
+def _sent_vector(base_digest: str, digest: str) -> SentVector:
+    return SentVector(base_digest=base_digest, sha256=digest.removeprefix("sha256:"))
