@@ -55,7 +55,7 @@ def migrate(state: StateFolder) -> None:
     marker = state.root / f".datavector-{AGENT}"
     if MARKER["format"].encode() in marker.read_bytes():
         return
-    erase_old_heads(state)
+    delete_old_heads(state)
     discard_spooled_work(state.root)  # feature statistics, and vectors of base models that are retired now
     for activations in state.training.glob("frozen-*.bin"):
         activations.unlink()
@@ -68,8 +68,8 @@ def migrate(state: StateFolder) -> None:
     write_json(marker, MARKER)
 
 
-def erase_old_heads(state: StateFolder) -> None:
-    """Erase the heads that versions up to 0.22 fitted or kept out of vectors, and their exports.
+def delete_old_heads(state: StateFolder) -> None:
+    """Delete the heads that versions up to 0.22 fitted or kept out of vectors, and their exports.
 
     They hold patients' features. The own model loses nothing, since its training's weights have all its layers.
     """
@@ -84,7 +84,9 @@ def erase_old_heads(state: StateFolder) -> None:
             elif path.exists():  # a read-only mount refuses even to unlink a missing file
                 path.unlink()
         except OSError as error:
-            logger.warning("%s holds patients' features, and cannot be erased (%s): delete it", path, error.strerror)
+            logger.warning(
+                "%s holds patients' features, and cannot be deleted (%s): delete it by hand", path, error.strerror
+            )
 
 
 # --- The setting `data.filter`, up to 0.22

@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 
 from agent.identity import RENAMING_GUIDE, Identity, SentVector, find_unlisted, record_withdrawn
-from agent.migrations import erase_old_heads
+from agent.migrations import delete_old_heads
 from agent.patient.scheduling import erasure_messages, follow_account
 from agent.releases.revocation import end_models
 from agent.runtime import connect, open_agent, policy_name
@@ -46,7 +46,7 @@ def withdraw(
         return
     state.ledger.decide(EntryKind.WITHDRAWAL, base_digest)
     end_models(state)
-    erase_old_heads(state)  # the agent may never start again
+    delete_old_heads(state)  # the agent may never start again
     scope = f" for {base_digest}" if base_digest else ""
     nothing_leaves = f"nothing{scope} leaves from here any more"
     try:

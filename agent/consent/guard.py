@@ -12,8 +12,8 @@ The agent stores a list of the images that it works with, the *roster*, and chec
 Tasks get their images only from `permit`. `DecodedCache` gives them the pixels that were checked, even if the files
 change afterwards.
 
-A check first erases what was computed from excluded images, and only then removes those images from the roster. If the
-agent is killed in between, its next check finishes the erasing.
+A check first deletes what was computed from excluded images, and only then removes those images from the roster. If the
+agent is killed in between, its next check finishes the deleting.
 
 Tests: tests/agent/participant/test_objections.py, tests/agent/participant/test_exports.py,
 tests/agent/histories/test_agent_histories.py.
@@ -34,7 +34,7 @@ from pydantic import ValidationError
 
 from agent import migrations
 from agent.consent.answers import Answers
-from agent.consent.erasure import erase_reports, erase_trainings
+from agent.consent.deletion import delete_reports, delete_trainings
 from agent.consent.errors import ConsentUnknown, RosterOutdated, StaleMount, WorkOutdated
 from agent.consent.restarts import record_restart
 from agent.consent.review import Review, review_images
@@ -203,14 +203,14 @@ class ConsentGuard:
         try:
             yield check_if_due
         except WorkOutdated:
-            # `_apply` erases the checkpoints that used excluded images. Call it only now that the training has stopped,
+            # `_apply` deletes the checkpoints that used excluded images. Call it only now that training has stopped,
             # because a running training could write another checkpoint.
             if review:
                 self._apply(review, Roster.read(self._state))
             raise
 
     def check(self) -> Review:
-        """Find the newly excluded images, erase what was computed from them, and stop using them.
+        """Find the newly excluded images, delete what was computed from them, and stop using them.
 
         Raises:
             ImagesChanged: the data keep changing, probably because the hospital is exporting its images right now.
@@ -250,7 +250,7 @@ class ConsentGuard:
             # Some images that were used `earlier` are not in the new list, `samples`. Future consent checks cover only
             # the new list, so treat the dropped images as if their patients had objected.
             self._stop_repeats()
-            self._erase_all_but(assigned)
+            self._delete_all_but(assigned)
         self._save_history(review.history)
         training = assigned.subset("train")
         Roster(
@@ -283,7 +283,9 @@ class ConsentGuard:
         review = self._look(stored)
         is_filling = len(review.current) > (1 + MAX_USUAL_GROWTH) * size
         if review.removals and (review.removals != removals or is_filling):
-            raise ImagesChanged("the images keep changing, as during an export", remedy="nothing is sent or erased yet")
+            raise ImagesChanged(
+                "the images keep changing, as during an export", remedy="nothing is sent or deleted yet"
+            )
         return review
 
     def _wait_for_second_look(self) -> None:
@@ -323,7 +325,7 @@ class ConsentGuard:
     # --- Acting on the result of a check
 
     def _apply(self, review: Review, stored: Roster) -> None:
-        """Erase what was computed from the images that `review` found to be excluded or edited. Then save the changes.
+        """Delete what was computed from the images that `review` found to be excluded or edited. Then save the changes.
 
         `stored` is the list of images in use as it was before the check. `review.roster` replaces it on disk.
         """
@@ -331,9 +333,9 @@ class ConsentGuard:
         if review.outdates_work:
             self._stop_repeats()
         if review.removals:
-            self._erase_all_but(review.remaining)
+            self._delete_all_but(review.remaining)
         excludes_training_image = any(sample.split in TRAINING_SPLITS for sample in review.excluded)
-        if excludes_training_image and (erase_trainings(state) or isinstance(stored.state, TrainingBegun)):
+        if excludes_training_image and (delete_trainings(state) or isinstance(stored.state, TrainingBegun)):
             record_restart(state)
         if review.corrected_labels:
             Answers(state).note_corrected_labels(review.corrected_labels)
@@ -367,13 +369,13 @@ class ConsentGuard:
         discard_spooled_work(self._state.root)
         Answers(self._state).close()
 
-    def _erase_all_but(self, images: ImageDataset) -> None:
+    def _delete_all_but(self, images: ImageDataset) -> None:
         images.prune_cache(self._base.input, self._state.images)
-        erase_reports(self._state)
+        delete_reports(self._state)
 
     def _log_exclusion(self, review: Review) -> None:
         count = format_count(len(review.excluded), self._base.classes.unit)
-        logger.info("excluded from now on, and erased from the state folder: %s", count)
+        logger.info("excluded from now on, and deleted from the state folder: %s", count)
         log_warnings(review.current)
         ledger = self._state.ledger
         has_uploads = ledger.active_vectors() or any(entry.what == EntryKind.EVALUATION for entry in ledger.entries())
@@ -386,12 +388,12 @@ class ConsentGuard:
             logger.warning(MODEL_IN_USE)
 
     def _adopt_state_folder(self, review: Review, assigned: ImageDataset) -> None:
-        """Erase cached images and evaluation results that may come from images which the hospital has since removed.
+        """Delete cached images and evaluation results that may come from images which the hospital has since removed.
 
         This is for a state folder that lacks its list of the images in use, for example after an upgrade or a restore.
-        Nothing is erased if the training history or the image cache proves that all earlier images are still there.
+        Nothing is deleted if the training history or the image cache proves that all earlier images are still there.
 
-        Training checkpoints need no erasing here, because the trainer never resumes one with different images.
+        Training checkpoints need no deleting here, because the trainer never resumes one with different images.
         """
         state = self._state
         records = review.current.records
@@ -399,9 +401,11 @@ class ConsentGuard:
             return
         if not review.history.images and migrations.has_cached_only(records, self._base.input, state.images):
             return
-        logger.info("some earlier images may be gone, so the local report is erased, and no earlier result is repeated")
+        logger.info(
+            "some earlier images may be gone, so the local report is deleted, and no earlier result is repeated"
+        )
         self._stop_repeats()
-        self._erase_all_but(assigned)
+        self._delete_all_but(assigned)
 
 
 def may_write_spooled_work(settings: AgentSettings) -> bool:

@@ -1,7 +1,7 @@
 """Finds the images that were excluded, edited or added since the agent chose the images that it works with.
 
 The list of the chosen images is the *roster*. This module compares it with the hospital's current data, and returns a
-`Review`. It erases nothing: `guard` calls it, and acts on the result.
+`Review`. It deletes nothing: `guard` calls it, and acts on the result.
 
 Tests: tests/agent/participant/test_objections.py, tests/agent/participant/test_exports.py.
 """

@@ -15,7 +15,7 @@ import logging
 from contextlib import nullcontext, suppress
 from functools import partial
 
-from agent.consent.erasure import erase_scratch_folders
+from agent.consent.deletion import delete_scratch_folders
 from agent.consent.errors import ConsentUnknown, RosterOutdated
 from agent.consent.mounts import restart_renews_mounts
 from agent.consent.restarts import is_starved
@@ -92,7 +92,7 @@ class Loop:
                     has_contributed = isinstance(participant.phase, Participating)
             with suppress(OSError):
                 self._agent.state.evaluation_weights.unlink(missing_ok=True)
-                erase_scratch_folders(self._agent.state)
+                delete_scratch_folders(self._agent.state)
             if was_participating:
                 self._agent.metrics.polls.labels(participant.outcome).inc()
             # 3. Sleep until the next poll. Skip the sleep if the training and upload have just finished
@@ -289,7 +289,7 @@ class Loop:
                 keep_deadlines(self._agent)
 
     def _replace_withdrawn_model(self) -> None:
-        """Install the shared released model, because the hospital's withdrawal has erased its personalised model.
+        """Install the shared released model, because the hospital's withdrawal has deleted its personalised model.
 
         Call this only before exiting. An agent that keeps running does the same in its main loop.
         """

@@ -106,7 +106,7 @@ def follow_served_release(agent: Agent, phase: Phase, policy: str) -> None:
         if not _is_still_served(agent, policy, release.name):
             return
         folder.switch_to(version)
-        end_models(state)  # if `datavector withdraw` has run during the fit, erase the model that was just installed
+        end_models(state)  # if `datavector withdraw` has run during the fit, delete the model that was just installed
         if not agent.settings.offline_dir:
             write_confirmation(folder.root)
     # The header of the hospital's HTML evaluation report depends on which model the hospital serves. Refresh the header
@@ -145,7 +145,7 @@ def _download(agent: Agent, policy: str) -> Path:
 def _is_still_served(agent: Agent, policy: str, release: str) -> bool:
     """Whether the aggregator still serves the model `release`, which may have been revoked during the fit.
 
-    An offline agent cannot ask the aggregator. Instead it erases the models that it knows to be revoked, and returns
+    An offline agent cannot ask the aggregator. Instead it deletes the models that it knows to be revoked, and returns
     whether `release` is still on disk.
     """
     if agent.settings.offline_dir:

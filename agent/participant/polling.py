@@ -1,6 +1,6 @@
-"""Polls the aggregator once, and erases local models that its reply has revoked.
+"""Polls the aggregator once, and deletes local models that its reply has revoked.
 
-Erasing is part of the poll, so that it happens even while the agent's other tasks keep failing.
+Deleting is part of the poll, so that it happens even while the agent's other tasks keep failing.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ def poll_aggregator(
 ) -> PollReply:
     """Ask the aggregator for work, such as a release to evaluate, and return its reply.
 
-    Also erase local models that depend on a revoked release or a withdrawn vector. If the aggregator has forgotten that
+    Delete local models that depend on a revoked release or a withdrawn vector. If the aggregator has forgotten that
     this hospital withdrew something, schedule sending that withdrawal again.
     """
     settings = agent.settings
@@ -64,7 +64,7 @@ def poll_aggregator(
     if ledger and poll.withdrawn_vectors is not None:  # None means that the aggregator does not report them
         for sha256 in ledger.record_aggregator_withdrawals(poll.withdrawn_vectors):
             logger.warning("the aggregator has withdrawn vector %s of this hospital", sha256[:16])
-            end_models(agent.state)  # erase this hospital's personalised models that were built on that vector
+            end_models(agent.state)  # delete this hospital's personalised models that were built on that vector
         # An aggregator that was restored from a backup may have forgotten this hospital's withdrawals. Send them again
         # if it does not list a withdrawn vector as withdrawn, or if it still holds withdrawn evaluation results.
         unconfirmed = set(ledger.vectors(withdrawn=True)) - poll.withdrawn_vectors

@@ -9,7 +9,7 @@ import shutil
 from collections.abc import Callable
 from contextlib import suppress
 
-from agent.consent.erasure import erase_reports, erase_trainings
+from agent.consent.deletion import delete_reports, delete_trainings
 from agent.data.patient_record import locked_record
 from agent.identity import has_other_name
 from agent.patient.answer import PatientLookup
@@ -59,8 +59,8 @@ def erase_patients(settings: AgentSettings, order: Order, is_confirmed: Callable
             request.record(state.ledger)
     if listing.error:  # no consent check can run, which would delete just the patients' copies
         shutil.rmtree(state.images, ignore_errors=True)
-        erase_reports(state)
-        erase_trainings(state)
+        delete_reports(state)
+        delete_trainings(state)
     # 3. Send it.
     failure = _send(settings, state, {request.name for request in plan.requests})
     if plan.unseen:

@@ -54,7 +54,7 @@ def keep_deadlines(agent: Agent) -> None:
             begin_withdrawal(state, request)
         refit_deadline = max(request.deadline, datetime.fromisoformat(request.requested) + MIN_REFIT_PERIOD)
         if utc_now() > refit_deadline and not state.last_fit.exists():  # `patient erase` deletes that file
-            PersonalisedFolder(state.personalised).erase_models(request.models, f"the deadline of {request} has come")
+            PersonalisedFolder(state.personalised).delete_models(request.models, f"the deadline of {request} has come")
     pending = [request for request in read_erasures(state.ledger) if request.awaits_aggregator]
     agent.withdrawal_replay.schedule_for({(request.name, request.deadline, request.withdrawn) for request in pending})
     if pending:

@@ -1,4 +1,4 @@
-"""Keeps the verdict on the agent's page true, while the release's personalised model is built, erased or revoked.
+"""Keeps the verdict on the agent's page true, while the release's personalised model is built, deleted or revoked.
 
 The page is written once, at the release's evaluation. Its header has the verdict and the first table, as does that of
 a personalised model's report. Only the header is replaced, so no image is needed.
@@ -20,7 +20,7 @@ _HEADER = re.compile(r"<h1>(?P<version>[\w.-]+)</h1>(?P<content>.*?)</header>", 
 _BOX = '<div class="box {}"><strong>{}</strong><p>{}</p></div>'
 _REPORT = f"{PERSONALISED_FOLDER}/{CURRENT_LINK}/{REPORT_FILE}"
 _LINK = f"""<p>See also <a href="{_REPORT}">the personalised model's report</a>.</p>"""
-ERASED = Verdict("warn", "The personalised model is erased", "For advice on the release, run datavector evaluate.")
+DELETED = Verdict("warn", "The personalised model is deleted", "For advice on the release, run datavector evaluate.")
 
 
 def version_on_page(state: StateFolder) -> set[str]:
@@ -31,7 +31,7 @@ def version_on_page(state: StateFolder) -> set[str]:
 
 
 def update_page_header(state: StateFolder) -> None:
-    """Write in place, so that a page which another process has just erased or replaced cannot come back."""
+    """Write in place, so that a page which another process has just deleted or replaced cannot come back."""
     with suppress(OSError, ValueError), state.page.open("r+", encoding="utf-8") as file:
         page = file.read()
         header = _HEADER.search(page)
@@ -48,4 +48,4 @@ def _choose_content(state: StateFolder, version: str, content: str) -> str:
     if is_personalised(served) and release_of(served) == version:
         report = _HEADER.search((state.root / _REPORT).read_text(encoding="utf-8"))
         return report["content"].replace("</div>", f"</div>{_LINK}", 1) if report else content
-    return _BOX.format(*ERASED) if _LINK in content else content
+    return _BOX.format(*DELETED) if _LINK in content else content

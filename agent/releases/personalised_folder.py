@@ -48,27 +48,27 @@ class PersonalisedFolder:
         return {release_of(_version_in(folder)) for folder in self._folders()}
 
     def switch_to(self, version: str) -> None:
-        """Serve a complete model, and erase all others but its release."""
+        """Serve a complete model, and delete all others but its release."""
         with locked(self._lock):
             if not (self.root / version).is_dir():
                 raise TryAgain(f"{version} was removed meanwhile", remedy="the next release takes its place")
             replace_symlink(self.current, version)
-        self._erase(lambda folder: folder.name not in (version, release_of(version)))
+        self._delete(lambda folder: folder.name not in (version, release_of(version)))
 
     def serve_nothing(self, rejected: str) -> None:
-        """Remove `current`, and erase all models but the rejected release, which would only be downloaded again."""
+        """Remove `current`, and delete all models but the rejected release, which would only be downloaded again."""
         with locked(self._lock):
             self.current.unlink(missing_ok=True)
-        self._erase(lambda folder: folder.name != rejected)
+        self._delete(lambda folder: folder.name != rejected)
 
-    def erase_revoked(self, releases: Collection[str]) -> None:
-        self._erase(lambda folder: release_of(_version_in(folder)) in releases, "its release is revoked")
+    def delete_revoked(self, releases: Collection[str]) -> None:
+        self._delete(lambda folder: release_of(_version_in(folder)) in releases, "its release is revoked")
 
-    def erase_models(self, versions: Collection[str], reason: str) -> None:
-        self._erase(lambda folder: _version_in(folder) in versions, reason)
+    def delete_models(self, versions: Collection[str], reason: str) -> None:
+        self._delete(lambda folder: _version_in(folder) in versions, reason)
 
-    def erase_withdrawn(self, ledger: Ledger) -> bool:
-        """Erase the personalised models that a withdrawal ends, and return whether there were any.
+    def delete_withdrawn(self, ledger: Ledger) -> bool:
+        """Delete the personalised models that a withdrawal ends, and return whether there were any.
 
         None is built while a withdrawal is in force, and `rejoin` calls this first. So no clock is needed.
         """
@@ -83,7 +83,7 @@ class PersonalisedFolder:
             return has_withdrawn_network or ledger.active_withdrawal(base) is not None
 
         reason = "this hospital's contribution is withdrawn"
-        return self._erase(lambda folder: is_personalised(_version_in(folder)) and is_withdrawn(folder), reason)
+        return self._delete(lambda folder: is_personalised(_version_in(folder)) and is_withdrawn(folder), reason)
 
     def _folders(self) -> list[Path]:
         with suppress(PermissionError):  # a client may run beside another user's agent
@@ -91,14 +91,14 @@ class PersonalisedFolder:
             return [folder for folder in folders if folder.name != REJECTED_FOLDER]
         return []
 
-    def _erase(self, is_due: Callable[[Path], bool], reason: str = "") -> bool:
+    def _delete(self, is_due: Callable[[Path], bool], reason: str = "") -> bool:
         folders = [*filter(is_due, self._folders())]
         for folder in folders:
             with locked(self._lock):  # or the link could just have moved to a successor
                 if folder.name == self.served:
                     self.current.unlink()
-                    logger.warning("%s is no longer served, and is erased: %s", folder.name, reason)
-                shutil.rmtree(folder, ignore_errors=True)  # the next poll erases any remains
+                    logger.warning("%s is no longer served, and is deleted: %s", folder.name, reason)
+                shutil.rmtree(folder, ignore_errors=True)  # the next poll deletes any remains
         return bool(folders)
 
 

@@ -12,7 +12,7 @@ from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
 
-from agent.consent.erasure import erase_reports
+from agent.consent.deletion import delete_reports
 from agent.patient.request import read_erasures
 from agent.releases.fetched import fetched_releases, linked_version, versions_in
 from agent.releases.page_header import update_page_header, version_on_page
@@ -35,9 +35,9 @@ REVOKED = "is revoked: a hospital has withdrawn its data, or the aggregator no l
 def end_models(
     state: StateFolder, revoked: Collection[str] = (), output: Path | None = None, *, reported: Collection[str] = ()
 ) -> set[str]:
-    """Record the revoked releases, and erase what is derived from them, and what the withdrawals in the ledger end.
+    """Record the revoked releases, and delete what is derived from them, and what the withdrawals in the ledger end.
 
-    A fetched release is the user's, so it only gets a warning. Files that this process may not erase, as a server may
+    A fetched release is the user's, so it only gets a warning. Files that this process may not delete, as a server may
     not, are left to the agent.
 
     Args:
@@ -50,11 +50,11 @@ def end_models(
     record_revoked(state, revoked)
     personalised = PersonalisedFolder(state.personalised)
     if output is None:
-        personalised.erase_revoked(revoked)
+        personalised.delete_revoked(revoked)
     else:
-        _erase_from_served_folder(output, revoked)
+        _delete_from_served_folder(output, revoked)
         with suppress(OSError):  # this command may not be the agent's user
-            personalised.erase_revoked(revoked)
+            personalised.delete_revoked(revoked)
 
     fetched = fetched_releases(state) | versions_in([output] if output else [])
     for version in sorted({*revoked} - {*reported}):
@@ -70,12 +70,12 @@ def end_models(
     return {*fetched.values()} & {*revoked}
 
 
-def _erase_from_served_folder(folder: Path, revoked: Collection[str]) -> None:
+def _delete_from_served_folder(folder: Path, revoked: Collection[str]) -> None:
     """Take a revoked model away from the server that follows this folder. A fetched release has no link, and stays."""
     current = folder / CURRENT_LINK
     version = linked_version(current)
     if (folder / SIGNER_FILE).is_file():
-        PersonalisedFolder(folder).erase_revoked(revoked)
+        PersonalisedFolder(folder).delete_revoked(revoked)
     elif version in revoked:
         current.unlink()
         shutil.rmtree(current.with_name(version), ignore_errors=True)  # the watcher's next poll deletes any remains
@@ -83,18 +83,18 @@ def _erase_from_served_folder(folder: Path, revoked: Collection[str]) -> None:
 
 
 def _act_on_withdrawals(state: StateFolder, personalised: PersonalisedFolder) -> None:
-    """Erase the decoded images, the reports, and what was fitted on the patients, even if no release contains them."""
+    """Delete the decoded images, the reports, and what was fitted on the patients, even if no release contains them."""
     ledger = state.ledger
     if not (ledger.decisions() or read_erasures(ledger)):
         return
-    if personalised.erase_withdrawn(ledger):
+    if personalised.delete_withdrawn(ledger):
         with suppress(OSError):
             state.last_fit.unlink()
         shutil.rmtree(state.personalised_outputs, ignore_errors=True)
     # The policy names the base model in use, in every role. A withdrawal from another one must not disturb a training.
     if ledger.active_withdrawal((read_stored(state.policy, PolicyInfo()) or PolicyInfo()).base_digest):
         shutil.rmtree(state.images, ignore_errors=True)
-        erase_reports(state)
+        delete_reports(state)
 
 
 def act_on_revocations(agent: Agent, revoked: Collection[str], output: Path | None = None) -> None:

@@ -92,7 +92,7 @@ class TritonCopy:
         for file in (TRITON_CONFIG_FILE, LABELS_FILE):
             _copy_if_changed(self.folder / file, self.folder.parent / file)
 
-    def erase(self) -> None:
+    def delete(self) -> None:
         """Delete this copy, and the model's folder if no other version is left in it."""
         self.model_file.unlink(missing_ok=True)  # before release.json, which marks the folder as managed
         shutil.rmtree(self.folder)
@@ -171,7 +171,7 @@ class Triton:
         return [copy for copy in self._copies() if release is None or copy.release in self.revoked]
 
     def _unload(self, copies: Collection[TritonCopy], *, active_model: str) -> None:
-        """Ask Triton to unload `copies`, and erase those that it has unloaded.
+        """Ask Triton to unload `copies`, and delete those that it has unloaded.
 
         Args:
             active_model: the model that already serves a newer release. Triton unloads its older versions by itself.
@@ -186,8 +186,8 @@ class Triton:
                 time.sleep(UNLOAD_WAIT_SECONDS / 10)
                 state, _ = self._state(copy)
             if state in NOT_SERVING:
-                copy.erase()
-                logger.info("%s has unloaded %s; its files are erased", self.url, copy.release)
+                copy.delete()
+                logger.info("%s has unloaded %s; its files are deleted", self.url, copy.release)
 
     def _serve(self, release: Path) -> TritonCopy:
         """Make Triton serve a release, and return its copy once that is ready.
@@ -197,7 +197,7 @@ class Triton:
         """
         for copy in self._copies():
             if not copy.is_complete:
-                copy.erase()
+                copy.delete()
         existing = [copy for copy in self._copies() if copy.release == release.name]
         copy = existing[0] if existing else self._add_to_repository(release)
         copy.update_description(release)
@@ -216,7 +216,7 @@ class Triton:
             state, _ = self._state(copy)
         if failure:
             # If the copy is READY, the model is fine and Triton is rejecting all our API calls. It would go on serving
-            # the model after its files were erased.
+            # the model after its files were deleted.
             if state != READY:
                 self._roll_back(copy)
             raise TryAgain(f"{copy.release} cannot be served: {failure}", remedy=self._remedy)
@@ -251,8 +251,8 @@ class Triton:
         return copy
 
     def _roll_back(self, rejected: TritonCopy) -> None:
-        """Erase a release that Triton rejects, and serve its predecessor, even if Triton has restarted meanwhile."""
-        rejected.erase()
+        """Delete a release that Triton rejects, and serve its predecessor, even if Triton has restarted meanwhile."""
+        rejected.delete()
         older = [copy for copy in self._copies() if copy.name == rejected.name]
         if older:
             previous = older[-1]

@@ -177,7 +177,7 @@ def _poll(agent: Agent, output: Path, verify: Verify, triton: Triton | None, *, 
 
 
 def _poll_for_agent(agent: Agent, folder: PersonalisedFolder) -> None:
-    """Erase revoked models within seconds, also while the agent trains or is off."""
+    """Delete revoked models within seconds, also while the agent trains or is off."""
     if releases := folder.releases():
         ask_what_has_ended(agent, releases, folder.root)
         _record_confirmation(agent, folder.root)

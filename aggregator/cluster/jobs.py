@@ -181,7 +181,7 @@ class ClusterJobs:
         return version is not None and version.metadata.uid not in _owner_uids(job)
 
     def _was_ready_since(self, job: Object, finished_at: datetime) -> bool:
-        """Return whether a Job's version stopped being Ready after the Job finished: its report was erased or lost."""
+        """Return whether a Job's version stopped being Ready after the Job finished: its report was deleted or lost."""
         version = self._model_version(job)
         return version is not None and finished_at <= version.condition("Ready").last_transition_time
 

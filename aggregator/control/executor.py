@@ -16,8 +16,8 @@ from aggregator.control.planning.actions import (
     Action,
     CarryOutErasure,
     CreateVersion,
-    EraseBlob,
-    EraseVersion,
+    DeleteBlob,
+    DeleteVersionFiles,
     Fail,
     RecordEvaluations,
     RecordReleases,
@@ -100,10 +100,10 @@ def execute_action(
             jobs.start(version)
         case StopJob(name):
             jobs.stop(name)
-        case EraseVersion(name):
-            files.erase_version(name, registry.by_name(ModelVersion).get(name))
-        case EraseBlob(vector):
-            files.erase_vector(vector)
+        case DeleteVersionFiles(name):
+            files.delete_version(name, registry.by_name(ModelVersion).get(name))
+        case DeleteBlob(vector):
+            files.delete_vector(vector)
             registry.save(vector)
             on_event(vector, "Erased", "")
         case SaveErasure(erasure):
@@ -165,7 +165,7 @@ class StoreFiles:
 
     def record_evaluations(self, version: ModelVersion) -> ModelVersion:
         """Write all evaluation results so far into a version's release, and return the version with their scores."""
-        self.store.erase_withdrawn_evaluations(version.name)
+        self.store.delete_withdrawn_evaluations(version.name)
         if self.store.signing:  # fail early: a release that cannot be signed again must not be modified
             load_chain_and_key(self.store.signing.certificate, self.store.signing.key)
         evaluations = self.store.load_evaluations(version.name)
@@ -174,10 +174,10 @@ class StoreFiles:
         evaluation = update_evaluation(self.store.release(version.name), evaluations, contributors, original)
         return version.with_status(evaluation=parse_evaluation(evaluation))
 
-    def erase_version(self, name: str, version: ModelVersion | None) -> None:
-        self.store.erase_version(name)
+    def delete_version(self, name: str, version: ModelVersion | None) -> None:
+        self.store.delete_version(name)
         phase = f" ({version.status.phase.value}: {version.status.message})" if version else ""
-        logger.info("%s: its weights and release are erased%s", name, phase)
+        logger.info("%s: its weights and release are deleted%s", name, phase)
 
-    def erase_vector(self, vector: DataVector) -> None:
-        self.store.erase_blob(vector.spec.hospital, vector.spec.artifact.digest)
+    def delete_vector(self, vector: DataVector) -> None:
+        self.store.delete_blob(vector.spec.hospital, vector.spec.artifact.digest)

@@ -1,7 +1,7 @@
 """Mark-and-sweep collection of orphaned files: files in the store that no resource refers to.
 
 Orphans remain when a resource is deleted by hand, or when a process is killed between writing a file and creating its
-resource. An orphan is marked when it is first seen, and erased after a grace period. The mark is itself a file, so a
+resource. An orphan is marked when it is first seen, and deleted after a grace period. The mark is itself a file, so a
 restart does not reset the period. If the resource reappears, the mark is removed.
 
 Tests: tests/aggregator/embedded/test_reconciler.py.
@@ -21,14 +21,14 @@ from aggregator.store.files import Store
 def collect_garbage(
     store: Store, vectors: Iterable[DataVector], versions: Collection[ModelVersion], grace: timedelta, now: datetime
 ) -> list[str]:
-    """Mark orphaned files, and erase those that have been marked for longer than `grace`.
+    """Mark orphaned files, and delete those that have been marked for longer than `grace`.
 
     Returns:
-        The marks of what was erased: "blob.<hospital>.<sha256>" for a vector's file, and "version.<name>" for a
+        The marks of what was deleted: "blob.<hospital>.<sha256>" for a vector's file, and "version.<name>" for a
         version's files.
     """
     version_names = {version.name for version in versions}
-    # Two kinds of vectors do not protect their files: an erased vector, whose file may have reappeared, and a vector
+    # Two kinds of vectors do not protect their files: an deleted vector, whose file may have reappeared, and a vector
     # that was retrained from a deleted version, because it is unknown which other hospitals' data it depends on.
     vector_files = {
         vector.blob_key
@@ -37,14 +37,14 @@ def collect_garbage(
     }
     referenced_blobs = vector_files | store.pending_vectors()
 
-    erasers: dict[str, Callable[[], None]] = {}  # by mark
+    deleters: dict[str, Callable[[], None]] = {}  # by mark
     for hospital, sha256 in store.blobs() - referenced_blobs:
-        erasers[f"blob.{hospital}.{sha256}"] = partial(store.erase_blob, hospital, sha256)
+        deleters[f"blob.{hospital}.{sha256}"] = partial(store.delete_blob, hospital, sha256)
     for name in store.versions() - version_names:
-        erasers[f"version.{name}"] = partial(store.erase_version, name)
+        deleters[f"version.{name}"] = partial(store.delete_version, name)
 
-    overdue = store.mark_orphans(erasers, now - grace)
+    overdue = store.mark_orphans(deleters, now - grace)
     for mark in overdue:
-        erasers[mark]()
+        deleters[mark]()
         store.unmark_orphan(mark)
     return overdue

@@ -18,7 +18,7 @@ from datetime import datetime, timedelta
 from aggregator.control.executor import EventSink, StoreFiles, execute_action, log_event
 from aggregator.control.garbage_collection import collect_garbage
 from aggregator.control.job_runner import JobRunner
-from aggregator.control.planning.actions import Action, EraseVersion, SaveStatus, WakeAt
+from aggregator.control.planning.actions import Action, DeleteVersionFiles, SaveStatus, WakeAt
 from aggregator.control.planning.input_status import same_readiness
 from aggregator.control.planning.planner import (
     MAX_PASSES_PER_ROUND,
@@ -161,7 +161,7 @@ class Reconciler:
                 plan = plan_round(snapshot, utc_now(), failed_scopes=errors)
                 if all(isinstance(action, WakeAt) for actions in plan.values() for action in actions):
                     return self._finish_round(snapshot, plan, errors)
-                self._publish_before_erasure(snapshot, plan)
+                self._publish_before_deletion(snapshot, plan)
                 for scope, actions in plan.items():
                     self._execute_scope(scope, actions, errors)
                 snapshot = self._take_snapshot(errors)
@@ -312,22 +312,24 @@ class Reconciler:
                     call = {"hospital": vector.spec.hospital, "method": "Withdraw", "vectors": vector.name}
                     logger.info(LogFields({**call, "outcome": "done", "by": "the object's consent"}))
 
-    def _publish_before_erasure(self, snapshot: Snapshot, plan: Mapping[str, list[Action]]) -> None:
-        """Rewrite the view's versions and the symlinks, if the plan erases a version that the view shows as Ready.
+    def _publish_before_deletion(self, snapshot: Snapshot, plan: Mapping[str, list[Action]]) -> None:
+        """Rewrite the view's versions and the symlinks, if the plan deletes a version that the view shows as Ready.
 
         A receiver in another process would otherwise find no files for its newest version until the round ends, and
         tell hospitals that there is no new release. A server would find its symlink dangling, and serve nothing.
         The rest of the view waits for the policies' new status.
         """
-        erased = {action.version for actions in plan.values() for action in actions if isinstance(action, EraseVersion)}
-        if not erased:
+        deleted = {
+            action.version for actions in plan.values() for action in actions if isinstance(action, DeleteVersionFiles)
+        }
+        if not deleted:
             return
         view = self._last_view()
-        if not any(version.name in erased and version.status.phase is Phase.READY for version in view.versions):
+        if not any(version.name in deleted and version.status.phase is Phase.READY for version in view.versions):
             return
         # A version whose resource was lost stays in the view, from which it is restored.
         versions = {version.name: version for version in (*view.versions, *snapshot.versions)}
-        with suppress(DataVectorError, OSError):  # a full disk must not prevent an erasure; `publish` reports it
+        with suppress(DataVectorError, OSError):  # a full disk must not prevent a deletion; `publish` reports it
             self._write_view(view.model_copy(update={"versions": tuple(versions.values())}))
             publish_releases(snapshot.versions, self.store, snapshot.hold)
 
@@ -413,7 +415,7 @@ class Reconciler:
         """
         self._next_cleanup_at = now + min(CLEANUP_INTERVAL, max(self.orphan_grace_period, timedelta(seconds=1)))
         for name in collect_garbage(self.store, snapshot.vectors, snapshot.versions, self.orphan_grace_period, now):
-            logger.info("%s: erased, because no resource refers to it", name)
+            logger.info("%s: deleted, because no resource refers to it", name)
         ensure_reserve(self.store.root)
         expired = expired_resources(
             snapshot.policies, snapshot.versions, snapshot.vectors, on_disk=snapshot.on_disk, now=now

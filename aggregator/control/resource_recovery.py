@@ -7,8 +7,8 @@ The deletion of a single resource is taken to be deliberate. Only the following 
 - the served version and the manually approved version of each existing policy;
 - the status of a resource that was recreated without it, which for a policy is the record of its update;
 - the status of a resource whose files were restored from a backup, together with the view. Its current status may
-  date from after the backup, or from a time when the volume was empty, and would get the restored files erased.
-  What a withdrawal has erased or revoked keeps its status, and is erased again.
+  date from after the backup, or from a time when the volume was empty, and would get the restored files deleted.
+  What a withdrawal has deleted or revoked keeps its status, and is deleted again.
 
 Failed versions are not restored, nor are vectors that have no file and are in no model: users are asked to delete them.
 """
@@ -82,10 +82,10 @@ def _with_restored_blobs(
 
     The backup's view need not have them, because they may still have been in its inbox.
     """
-    erased_before = {vector.name for vector in previous if isinstance(vector, DataVector) and vector.status.erased_at}
+    deleted_before = {vector.name for vector in previous if isinstance(vector, DataVector) and vector.status.erased_at}
     replaced = (vector for vector in current if isinstance(vector, DataVector) and is_erased_as_replaced(vector))
     for vector in replaced:
-        if vector.blob_key in snapshot.blobs and vector.name not in erased_before:
+        if vector.blob_key in snapshot.blobs and vector.name not in deleted_before:
             yield mark_restored(vector, utc_now())
 
 

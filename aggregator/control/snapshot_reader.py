@@ -118,7 +118,7 @@ def _find_withdrawn_results(store: Store, versions: Collection[ModelVersion]) ->
         status = version.status
         hospitals = {*status.evaluation.hospitals} if status.evaluation else set()
         sent_at = None  # the file tells
-        if status.phase is not Phase.READY:  # its files are erased
+        if status.phase is not Phase.READY:  # its files are deleted
             sent_at = int((status.ready_at or UNIX_EPOCH).timestamp() * 1e9)
         elif store.weights(version.name).is_file():  # unlike one in the format datavector-release/2
             hospitals |= store.evaluators(version.name)
@@ -129,7 +129,7 @@ def _find_withdrawn_results(store: Store, versions: Collection[ModelVersion]) ->
 
 
 def _is_file_lost(vector: DataVector, blobs: Collection[tuple[str, str]]) -> bool:
-    """Whether a vector's file is missing although it was stored and not erased."""
+    """Whether a vector's file is missing although it was stored and not deleted."""
     should_exist = bool(vector.status.stored_at) and not vector.status.erased_at
     return should_exist and vector.blob_key not in blobs
 

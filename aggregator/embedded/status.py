@@ -172,7 +172,7 @@ def _notices(view: View, root: Path) -> Iterator[str]:
 
 
 def _vector_table(view: View, bases: Mapping[str, BaseModelFolder]) -> Table:
-    table = Table("vector", "hospital", "sequence", "images", "stored", "consent", "erased", title="Data vectors")
+    table = Table("vector", "hospital", "sequence", "images", "stored", "consent", "deleted", title="Data vectors")
     case_level_bases = {digest for digest, base in bases.items() if base.classes.is_case_level}
     for vector in view.vectors:
         spec = vector.spec

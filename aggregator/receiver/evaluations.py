@@ -49,7 +49,7 @@ class Evaluations:
         return hospital not in self._store.evaluators(version.name)
 
     def withdraw(self, hospital: str, request: WithdrawRequest) -> list[str]:
-        """Record the withdrawal of a hospital's results, which the reconciler erases, and return their versions."""
+        """Record the withdrawal of a hospital's results, which the reconciler deletes, and return their versions."""
         withdrawals = ResultWithdrawals(self._store.root)
         stored = withdrawals.versions_with_results(hospital).keys()
         versions = self._resources.versions()

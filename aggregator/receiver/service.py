@@ -714,7 +714,7 @@ def _base_files(base: BaseModelFolder) -> dict[str, Path]:
 
 
 async def _describe_files(files: dict[str, Path]) -> list[FileInfo]:
-    """Return the name, size and SHA-256 of each file. Raises FileNotFoundError if one has just been erased."""
+    """Return the name, size and SHA-256 of each file. Raises FileNotFoundError if one has just been deleted."""
     infos = []
     for name, path in files.items():
         stat = path.stat()

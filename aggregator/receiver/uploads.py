@@ -382,7 +382,7 @@ class Uploads:
         if len(stored) >= self._limits.vectors_per_hospital:
             raise QuotaExceeded(
                 f"{hospital!r} has {len(stored)} vectors stored, which is the limit",
-                remedy="withdraw, or wait until replaced vectors are erased",
+                remedy="withdraw, or wait until replaced vectors are deleted",
             )
 
     def _claim_upload_slot(self, vector: DataVector) -> None:
@@ -425,7 +425,7 @@ class Uploads:
             if vector.has_consent and vector.spec.hospital == hospital
         }
         if f"sha256:{folder.name}" not in recorded_digests:
-            self._store.erase_blob(hospital, folder.name)
+            self._store.delete_blob(hospital, folder.name)
         shutil.rmtree(folder, ignore_errors=True)
 
     # --- Commit

@@ -213,7 +213,7 @@ class PolicySpec(FrozenModel):
         default=30,
         ge=0,
         le=3650,
-        description="How long the resources of erased vectors and of Superseded, Failed or Revoked versions are kept.",
+        description="How long the resources of deleted vectors and of Superseded, Failed or Revoked versions are kept.",
     )
     suspend: bool = Field(default=False, description="If true, no new version is started.")
 

@@ -73,7 +73,7 @@ class VectorStatus(FrozenModel):
         default=None, description="When the file was stored with the expected size, which makes the vector mergeable."
     )
     withdrawn_at: datetime | None = Field(default=None, description="When consent was withdrawn.")
-    erased_at: datetime | None = Field(default=None, description="When the file was erased from the store.")
+    erased_at: datetime | None = Field(default=None, description="When the file was deleted from the store.")
     merged_in: tuple[str, ...] | None = Field(default=None, description="Ready versions that contain the vector.")
     conditions: tuple[Condition, ...] = Field(
         default=(),

@@ -44,7 +44,7 @@ class Phase(StrEnum):
 TERMINAL_PHASES = (Phase.SUPERSEDED, Phase.FAILED, Phase.REVOKED)
 
 SERVED = "Served"  # condition type; absent from a version that was never held back from clients
-RESULTS_WITHDRAWN = "ResultsWithdrawn"  # condition type; absent unless evaluation results were erased
+RESULTS_WITHDRAWN = "ResultsWithdrawn"  # condition type; absent unless evaluation results were deleted
 APPROVED = "Approved"  # reason of the Served condition after a manual approval
 
 # Reasons of the Ready condition of a Pending version whose last attempt failed.
@@ -160,7 +160,7 @@ class VersionStatus(FrozenModel):
         default=(),
         description="Ready: the release is built. Served: it has passed the release gate; absent if it was never held "
         "back. Revoked: an input was withdrawn. Stalled: the version is Superseded, Failed or Revoked. "
-        "ResultsWithdrawn: evaluation results were erased.",
+        "ResultsWithdrawn: evaluation results were deleted.",
     )
 
 

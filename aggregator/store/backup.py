@@ -53,7 +53,6 @@ from aggregator.store.backup_layout import (
 )
 from aggregator.store.backup_target import BackupTarget, FolderTarget, MissingAtTarget, TargetError
 from aggregator.store.deny_list import discard_restored_copy
-from aggregator.store.erasure import RESOURCE_PATTERNS, Lineage, WithdrawnData
 from aggregator.store.files import (
     PRIVATE_FOLDERS,
     PUBLIC_FOLDERS,
@@ -65,6 +64,7 @@ from aggregator.store.files import (
     lock_store,
 )
 from aggregator.store.inbox import VIEW_FILE, Inbox, without_void
+from aggregator.store.lineage import RESOURCE_PATTERNS, Lineage, WithdrawnData
 from aggregator.store.mount_check import require_mounted
 from aggregator.store.result_withdrawals import ResultWithdrawals
 from aggregator.store.verifying_reader import VerifyingReader
@@ -79,7 +79,7 @@ logger = logging.getLogger(__name__)
 TRANSFER_THREADS = 8
 MAX_UPLOAD_PASSES = 5  # a pass over the store, or one upload, is repeated if `view.json`, or the file, changed
 DAY = timedelta(days=1)
-SOFTWARE = metadata.version("datavector")  # an upgrade prunes again, since an older version may have erased less
+SOFTWARE = metadata.version("datavector")  # an upgrade prunes again, since an older version may have deleted less
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")
@@ -591,7 +591,7 @@ def _without_withdrawn(
 
 
 def _consented_paths(root: Path) -> list[str]:
-    """Return the files to back up: no withdrawn data that the store has yet to erase, and no output of running Jobs."""
+    """List the files to back up: no withdrawn data that the store has yet to delete, and no output of running Jobs."""
     # A Job writes its report last, so the walk finds all files of a version whose report was there before.
     finished = {report.parent.name for report in root.glob("versions/*/report.json")}
     paths = [path for path in walk_store(root) if not is_obsolete(path)]

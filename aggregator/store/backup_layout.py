@@ -136,7 +136,7 @@ def walk_store(root: Path) -> Iterator[str]:
 
     Folders are listed alphabetically, so a vector in `blobs` is found before its origin in `inbox`.
     """
-    for folder, subfolders, file_names in os.walk(root, onerror=_raise_unless_erased):
+    for folder, subfolders, file_names in os.walk(root, onerror=_raise_unless_deleted):
         relative_folder = Path(folder).relative_to(root)
         subfolders[:] = [
             name
@@ -151,7 +151,7 @@ def walk_store(root: Path) -> Iterator[str]:
                 yield path
 
 
-def _raise_unless_erased(error: OSError) -> None:
+def _raise_unless_deleted(error: OSError) -> None:
     if not isinstance(error, FileNotFoundError):
         raise error
 

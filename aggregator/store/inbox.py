@@ -25,8 +25,8 @@ from aggregator.resources.common import Digest, FrozenModel, Name, utc_now
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector
 from aggregator.resources.version import ModelVersion
-from aggregator.store.erasure import Lineage
 from aggregator.store.files import STORE_MARKER
+from aggregator.store.lineage import Lineage
 from aggregator.store.scheduled_withdrawals import REVISIONS, ScheduledWithdrawal, read_scheduled
 from datavector.artifacts.vector import vector_name
 from datavector.errors import UsageError

@@ -47,7 +47,7 @@ def migrate(store: Store) -> None:
     _migrate_view(store.root)
     _migrate_queued_vectors(store.root)
     _migrate_guests(store.root)
-    _erase_obsolete_files(store.root)
+    _delete_obsolete_files(store.root)
     store.mark_migrated()
     logger.info("%s is migrated to the current format; an older DataVector now refuses it", store.root)
 
@@ -64,8 +64,8 @@ def _migrate_guests(root: Path) -> None:
             write_json(path, content, mode=0o600)
 
 
-def _erase_obsolete_files(root: Path) -> None:
-    """Erase feature statistics and guests' sums. Versions still list their senders, so withdrawals revoke those."""
+def _delete_obsolete_files(root: Path) -> None:
+    """Delete feature statistics and guests' sums. Versions still list their senders, so withdrawals revoke those."""
     for folder in [path for pattern in OBSOLETE_FOLDERS for path in root.glob(pattern)]:
         shutil.rmtree(folder)
         fsync(folder.parent)

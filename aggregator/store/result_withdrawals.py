@@ -69,5 +69,5 @@ class ResultWithdrawals:
 def _mtime_ns(path: Path) -> int:
     try:
         return path.stat().st_mtime_ns
-    except FileNotFoundError:  # just erased
+    except FileNotFoundError:  # just deleted
         return 0

@@ -35,7 +35,7 @@ groups:
           summary: The DataVector operator cannot be reached.
           description: >-
             Prometheus has not reached the operator in namespace {{ $labels.namespace }} for 5 minutes; nothing is
-            merged, withdrawn vectors are not erased, and the deny list is not updated. Uploads continue. Check why its
+            merged, withdrawn vectors are not deleted, and the deny list is not updated. Uploads continue. Check why its
             Pod is not running: `kubectl -n {{ $labels.namespace }} describe pods -l
             app.kubernetes.io/name=datavector-operator`.
           runbook: docs/troubleshooting.md#aggregator
@@ -183,7 +183,7 @@ groups:
         annotations:
           summary: No reconciliation has succeeded for half an hour or more.
           description: >-
-            Nothing is known to be merged, revoked or erased in namespace {{ $labels.namespace }}: withdrawn data may
+            Nothing is known to be merged, revoked or deleted in namespace {{ $labels.namespace }}: withdrawn data may
             stay in models. Read the last lines of `kubectl -n {{ $labels.namespace }} logs -l
             app.kubernetes.io/name=datavector-operator`. "trying again": the line names the fault, and what to do.
             "another operator": the namespace has two Helm releases; uninstall one. No output for minutes: the operator

@@ -23,7 +23,7 @@ LearningRateOption = Annotated[
 MinStepsOption = Annotated[
     int | None,
     typer.Option(
-        help="Steps for which a small hospital repeats its images, up to 50 times. Default: 200, or 0 with --epochs."
+        help="Steps for which a small hospital repeats its images, up to 50 times. More steps leak more. Default: 0."
     ),
 ]
 AugmentOption = Annotated[

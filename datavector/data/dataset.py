@@ -290,7 +290,7 @@ class ImageDataset:
         )
 
     def prune_cache(self, input: Input, cache: Path) -> None:
-        """Erase from `cache` the pixels of all images but the identified ones in this dataset's splits."""
+        """Delete from `cache` the pixels of all images but the identified ones in this dataset's splits."""
         from datavector.data.decoded_cache import DecodedCache
 
         DecodedCache(cache, input).prune(self._keys_per_split())

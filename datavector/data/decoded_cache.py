@@ -98,7 +98,7 @@ class _Entry:
         rows = [row for row, key in enumerate(self.index.keys) if key in keys]
         return [*map(zlib.crc32, self.read(rows))] == [self.index.checksums[row] for row in rows]
 
-    def erase_others(self, keys: Set[str]) -> None:
+    def delete_others(self, keys: Set[str]) -> None:
         """Overwrite every row that has none of these keys."""
         index = self.index
         rows = [row for row, key in enumerate(index.keys) if key not in keys and key != ERASED]
@@ -114,7 +114,7 @@ class _Entry:
             self.save(file)
 
     def close_gaps(self) -> None:
-        """Move the rows up over the erased ones. Unlike a copy, that needs no room on the disk."""
+        """Move the rows up over the deleted ones. Unlike a copy, that needs no room on the disk."""
         index = self.index
         rows = [row for row, key in enumerate(index.keys) if key != ERASED]
         first_gap = index.keys.index(ERASED)
@@ -200,7 +200,7 @@ class DecodedCache:
         return sorted(path for path in {*self._folder.glob("*")} - needed if _CACHE_FILE_NAME.fullmatch(path.name))
 
     def prune(self, splits: Sequence[Sequence[str]]) -> None:
-        """Erase the pixels of every image that is in none of these lists of keys.
+        """Delete the pixels of every image that is in none of these lists of keys.
 
         Tensors that hold such an image must not be used afterwards.
         """
@@ -209,7 +209,7 @@ class DecodedCache:
         self._entries = [entry for entry in self._entries if entry.path.exists()]
         wanted = {key for keys in splits for key in keys}
         for entry in self._entries:
-            entry.erase_others(wanted)
+            entry.delete_others(wanted)
 
     def _drop_unusable(self, sources: Sequence[_Entry], keys: Sequence[str]) -> None:
         """Delete the damaged sources of these images; or all, if the disk has no room for copies of their rows."""

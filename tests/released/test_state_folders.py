@@ -80,7 +80,7 @@ def test_upgrade_from_row_filters_erases_nobody_by_mistake(recorded: Deployment)
     assert stored_work() == before
 
     shutil.copytree(state.root, recorded.folder / "stopped")
-    assert "erased from the state folder: 1 image" in run("consent.consent=yes", "select.modality=XC").succeed()
+    assert "deleted from the state folder: 1 image" in run("consent.consent=yes", "select.modality=XC").succeed()
 
     shutil.rmtree(state.root)
     (recorded.folder / "stopped").rename(state.root)

@@ -64,7 +64,7 @@ class RecordReleases(Action):
 class RecordEvaluations(VersionAction):
     """Copy hospitals' evaluation results into a version's status and release.
 
-    Results that a hospital has withdrawn are erased first.
+    Results that a hospital has withdrawn are deleted first.
     """
 
 
@@ -76,13 +76,13 @@ class StopJob(VersionAction):
     """Ask a version's merge job to terminate."""
 
 
-class EraseVersion(VersionAction):
+class DeleteVersionFiles(VersionAction):
     """Delete a version's files from the store. The ModelVersion resource is kept."""
 
 
 @dataclass(frozen=True)
-class EraseBlob(Action):
-    """Delete a vector's file, and then save `vector`. The planner has marked it as erased, but has not saved it yet."""
+class DeleteBlob(Action):
+    """Delete a vector's file, and then save `vector`. The planner has marked it as deleted, but not saved it yet."""
 
     vector: DataVector
 

@@ -97,11 +97,11 @@ def _quarantine_conditions(reason: str) -> ConditionChanges:
 
 
 def mark_erased(vector: DataVector, now: datetime, *, revoked_start: str | None = None) -> DataVector:
-    """Return a copy of the vector whose status says that its file was erased, and why.
+    """Return a copy of the vector whose status says that its file was deleted, and why.
 
     Args:
         revoked_start: The name of the merged model from which the vector was trained, if that model's revocation is the
-            reason for the erasure. None if the vector itself was withdrawn or replaced.
+            reason for the deletion. None if the vector itself was withdrawn or replaced.
     """
     conditions = _terminal_conditions(vector)
     if vector.has_consent and revoked_start:
@@ -111,14 +111,14 @@ def mark_erased(vector: DataVector, now: datetime, *, revoked_start: str | None 
 
 
 def is_erased_as_replaced(vector: DataVector) -> bool:
-    """Whether a vector's file was erased only because its hospital had sent a newer vector."""
+    """Whether a vector's file was deleted only because its hospital had sent a newer vector."""
     return bool(vector.status.erased_at) and vector.has_consent and vector.condition("Ready").reason == REPLACED
 
 
 def mark_restored(vector: DataVector, now: datetime) -> DataVector:
-    """Return a copy of an erased vector, marked as stored again because its file was restored from a backup.
+    """Return a copy of an deleted vector, marked as stored again because its file was restored from a backup.
 
-    A vector that was quarantined before its erasure stays quarantined.
+    A vector that was quarantined before its deletion stays quarantined.
     """
     restored = vector.with_status(dict.fromkeys(ERASED), now, erased_at=None)
     if vector.quarantine_reason:
@@ -127,7 +127,7 @@ def mark_restored(vector: DataVector, now: datetime) -> DataVector:
 
 
 def _terminal_conditions(vector: DataVector) -> ConditionChanges:
-    """Return the conditions that say why a withdrawn or erased vector will never be merged again."""
+    """Return the conditions that say why a withdrawn or deleted vector will never be merged again."""
     if not vector.has_consent:
         withdrawn = not_ready_conditions("Withdrawn", "its consent was withdrawn", stalled=True)
         # Write an existing Erased condition again, to refresh its `observedGeneration`. The withdrawal has changed the

@@ -6,7 +6,7 @@ Actions are grouped by *scope*: a policy's name, or a label such as "the files o
 the remaining actions of its own scope. There are two exceptions:
 
 - If the file store is unusable, the only work planned is to revoke models that contain withdrawn data.
-- If an action in a policy's scope has failed, `_plan_cleanup` is skipped, so it stops no job and erases no file.
+- If an action in a policy's scope has failed, `_plan_cleanup` is skipped, so it stops no job and deletes no file.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from aggregator.control.planning.retention import plan_file_removal
 from aggregator.control.planning.snapshot import Snapshot
 from aggregator.control.planning.updates import plan_update
 from aggregator.control.planning.versions import abandon_versions, plan_versions, supersede
-from aggregator.control.planning.withdrawn_results import plan_result_erasure
+from aggregator.control.planning.withdrawn_results import plan_result_deletion
 from aggregator.resources.version import Phase
 
 # These scopes contain spaces, so they cannot clash with a policy's name.
@@ -63,16 +63,16 @@ def plan_round(snapshot: Snapshot, now: datetime, *, failed_scopes: Collection[s
         if status_changes:
             return {STATUS_SCOPE: status_changes}
 
-    # 3. Erase the evaluation results that hospitals have withdrawn. A restore may bring them back.
+    # 3. Delete the evaluation results that hospitals have withdrawn. A restore may bring them back.
     deletions: dict[str, list[Action]] = {}
-    for scope, action in _plan_result_erasures(snapshot, now):
+    for scope, action in _plan_result_deletions(snapshot, now):
         # Results withdrawn from two versions can both make the same model need manual approval. Plan that only once.
         if scope not in failed_scopes and [action] not in deletions.values():
             deletions[scope] = [action]
     if deletions:
         return deletions
 
-    # 4. Stop unneeded jobs and erase unneeded files, to free space for new merges. Skip that if a policy's actions have
+    # 4. Remove unneeded jobs and files, to make room for new merges. Skip that if a policy's actions have
     # just failed, because that policy may still need the files.
     policy_names = {policy.name for policy in snapshot.policies}
     plan = _plan_cleanup(snapshot, now) if policy_names.isdisjoint(failed_scopes) else {}
@@ -140,7 +140,7 @@ def _plan_status_changes(snapshot: Snapshot, now: datetime) -> Iterator[Action]:
             yield SaveStatus(refreshed_base)
 
 
-def _plan_result_erasures(snapshot: Snapshot, now: datetime) -> Iterator[tuple[str, Action]]:
+def _plan_result_deletions(snapshot: Snapshot, now: datetime) -> Iterator[tuple[str, Action]]:
     gates = {policy.name: policy.spec.gate for policy in snapshot.policies}
     for version in snapshot.versions:
         if hospitals := snapshot.withdrawn_results.get(version.name):
@@ -149,12 +149,12 @@ def _plan_result_erasures(snapshot: Snapshot, now: datetime) -> Iterator[tuple[s
             ready = [other for other in siblings if other.status.phase is Phase.READY]
             yield (
                 f"the results of {version.name}",
-                plan_result_erasure(version, hospitals, gates.get(policy), ready, now),
+                plan_result_deletion(version, hospitals, gates.get(policy), ready, now),
             )
 
 
 def _plan_cleanup(snapshot: Snapshot, now: datetime) -> dict[str, list[Action]]:
-    """Return the actions that stop jobs and erase files. A job that was already asked to stop is not asked again."""
+    """Return the actions that stop jobs and delete files. A job that was already asked to stop is not asked again."""
     actions = plan_file_removal(
         snapshot.versions,
         snapshot.by_base.values(),

@@ -1,4 +1,4 @@
-"""Data retention: which jobs to stop, which files to erase, and which ModelVersions and DataVectors to delete.
+"""Data retention: which jobs to stop, which files to delete, and which ModelVersions and DataVectors to delete.
 
 A version is in a *terminal phase* if it is Superseded, Failed or Revoked.
 """
@@ -8,13 +8,13 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from datetime import datetime, timedelta
 
-from aggregator.control.planning.actions import Action, EraseBlob, EraseVersion, StopJob
+from aggregator.control.planning.actions import Action, DeleteBlob, DeleteVersionFiles, StopJob
 from aggregator.control.planning.input_status import mark_erased
 from aggregator.control.planning.vector_index import VectorIndex
 from aggregator.resources.policy import MergePolicy, PolicySpec
 from aggregator.resources.vector import DataVector
 from aggregator.resources.version import TERMINAL_PHASES, ModelVersion, Phase, current_vectors
-from aggregator.store.erasure import Lineage
+from aggregator.store.lineage import Lineage
 
 
 def plan_file_removal(
@@ -27,12 +27,12 @@ def plan_file_removal(
     now: datetime,
     blobs: Collection[tuple[str, str]] = (),
 ) -> dict[str, Action]:
-    """Return the actions that stop unneeded jobs, and erase withdrawn or unneeded files.
+    """Return the actions that stop unneeded jobs, and delete withdrawn or unneeded files.
 
     Each action gets its own key, such as "the files of VERSION", so that one failed action does not stop the others.
 
-    - If a version is Superseded, Failed or Revoked, its job is stopped, and then its files are erased.
-    - A vector's file is erased if the vector was withdrawn, replaced, or trained from a revoked version. The file stays
+    - If a version is Superseded, Failed or Revoked, its job is stopped, and then its files are deleted.
+    - A vector's file is deleted if it was withdrawn, replaced, or trained from a revoked version. The file stays
       while a version is being built from it.
     - A replaced vector's file also stays while a policy's newest model contains that vector. Its replacement may be
       quarantined, or the model may have to be built again.
@@ -43,7 +43,7 @@ def plan_file_removal(
         running: The names of the versions with a running job.
         on_disk: The names of the versions with files in the store.
         policies: The names of the existing policies.
-        blobs: (hospital, SHA-256) of each vector file in the store. Used to find erased files that a restored backup
+        blobs: (hospital, SHA-256) of each vector file in the store. Used to find deleted files that a restored backup
             has brought back.
     """
     actions: dict[str, Action] = {}
@@ -52,7 +52,7 @@ def plan_file_removal(
         if version.status.phase in TERMINAL_PHASES and version.name in running:
             actions[f"the job of {version.name}"] = StopJob(version.name)
         elif version.status.phase in TERMINAL_PHASES and version.name in on_disk:
-            actions[f"the files of {version.name}"] = EraseVersion(version.name)
+            actions[f"the files of {version.name}"] = DeleteVersionFiles(version.name)
         if version.status.phase is Phase.PENDING or version.name in running:
             vectors_in_use |= version.vector_names
     for policy_name in policies:
@@ -67,11 +67,13 @@ def plan_file_removal(
             if (not vector.status.erased_at or vector.blob_key in blobs)
             and withdrawn.covers_vector(vector.spec.hospital, vector.spec.artifact.digest)
         )
-        erasable = {vector.name: vector for vector in (*without_consent, *index.obsolete)}
-        for vector in erasable.values():
+        deletable = {vector.name: vector for vector in (*without_consent, *index.obsolete)}
+        for vector in deletable.values():
             if vector.name not in vectors_in_use:
                 revoked_start = vector.spec.start if vector.spec.start in withdrawn.versions else None
-                actions[f"the file of {vector.name}"] = EraseBlob(mark_erased(vector, now, revoked_start=revoked_start))
+                actions[f"the file of {vector.name}"] = DeleteBlob(
+                    mark_erased(vector, now, revoked_start=revoked_start)
+                )
     return actions
 
 
@@ -85,9 +87,9 @@ def expired_resources(
 ) -> list[ModelVersion | DataVector]:
     """Return the ModelVersion and DataVector resources that can be deleted because their retention period is over.
 
-    - A version can expire if it is Superseded, Failed or Revoked, and its files are erased. The files of
-      all vectors that were trained from it must be erased too.
-    - A vector can expire if its file is erased, and no remaining version contains the vector.
+    - A version can expire if it is Superseded, Failed or Revoked, and its files are deleted. The files of
+      all vectors that were trained from it must be deleted too.
+    - A vector can expire if its file is deleted, and no remaining version contains the vector.
 
     A version's retention period is its policy's `retention_days`. Vectors, and versions whose policy was deleted, get
     the longest period of all policies.

@@ -7,7 +7,7 @@ from datetime import datetime
 
 from aggregator.resources.vector import Consent, DataVector
 from aggregator.resources.version import FormerUpload, ModelVersion, Phase, VersionInput
-from aggregator.store.erasure import Lineage
+from aggregator.store.lineage import Lineage
 
 
 def mark_withdrawn(vector: DataVector, now: datetime) -> DataVector:

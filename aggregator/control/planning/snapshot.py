@@ -42,7 +42,7 @@ class Snapshot:
         on_disk: The names of the versions with any files in the store.
         releases: The names of the versions whose files for clients are complete.
         blobs: (hospital, SHA-256) of each vector file in the store.
-        withdrawn_results: By version, the hospitals whose evaluation results are withdrawn but not erased yet.
+        withdrawn_results: By version, the hospitals whose evaluation results are withdrawn but not deleted yet.
         running: The names of the versions with a running job.
         stopping: The names of the versions whose running job was asked to stop.
         policy_states: The state of each policy, by policy name.

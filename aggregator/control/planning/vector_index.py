@@ -28,7 +28,7 @@ class VectorIndex(tuple[DataVector, ...]):
         Withdrawn vectors count. Two other kinds do not:
 
         - Vectors whose file has not been stored yet.
-        - Vectors that were erased because a newer one replaced them. If they counted, they could hide an older vector
+        - Vectors that were deleted because a newer one replaced them. If they counted, they could hide an older vector
           whose file has been restored from a backup.
         """
         arrived = (vector for vector in self if not vector.has_consent or vector.status.stored_at)
@@ -53,7 +53,7 @@ class VectorIndex(tuple[DataVector, ...]):
 
     @cached_property
     def obsolete(self) -> tuple[DataVector, ...]:
-        """The vectors that are withdrawn or replaced by a newer upload, and whose files have not been erased yet."""
+        """The vectors that are withdrawn or replaced by a newer upload, and whose files have not been deleted yet."""
         newest_names = {vector.name for vector in self.newest}
         return tuple(
             vector

@@ -1,4 +1,4 @@
-"""Erases a hospital's evaluation results from model versions, after the hospital has withdrawn those results.
+"""Deletes a hospital's evaluation results from model versions, after the hospital has withdrawn those results.
 
 Withdrawing results does not by itself revoke a model, because its weights do not depend on them.
 
@@ -18,14 +18,14 @@ from aggregator.resources.version import RESULTS_WITHDRAWN, Evaluation, ModelVer
 NEEDS_APPROVAL = "NeedsApproval"
 
 
-def plan_result_erasure(
+def plan_result_deletion(
     version: ModelVersion, hospitals: Set[str], gate: ReleaseGate | None, ready: Collection[ModelVersion], now: datetime
 ) -> Action:
-    """Return the next action towards erasing these hospitals' evaluation results from a model version.
+    """Return the next action towards deleting these hospitals' evaluation results from a model version.
 
-    If the version is Ready, the erasure takes several actions, one per call. The first ones set the status condition
+    If the version is Ready, the deletion takes several actions, one per call. The first ones set the status condition
     RESULTS_WITHDRAWN: on any unserved version that `gate` judges by these results, and on `version` itself. The last
-    action, `RecordEvaluations`, erases the results.
+    action, `RecordEvaluations`, deletes the results.
 
     Args:
         gate: The policy's quality criteria for serving a version, or None if it has none.
@@ -33,13 +33,13 @@ def plan_result_erasure(
     """
     evaluation = version.status.evaluation or Evaluation()
     # If the version is not Ready, only its status needs to change. Clients cannot download such a version, and the
-    # module `retention` erases the files of retired versions.
+    # module `retention` deletes the files of retired versions.
     if version.status.phase is not Phase.READY:
         remaining = {name: score for name, score in evaluation.hospitals.items() if name not in hospitals}
         without = Evaluation(site=evaluation.site, hospitals=remaining)
         return SaveStatus(version.with_status(evaluation=without), is_silent=True)
 
-    # A model may be failing the quality criteria (`gate`) because of the withdrawn results. Erasing bad results must
+    # A model may be failing the quality criteria (`gate`) because of the withdrawn results. Deleting bad results must
     # not let that model pass, so require manual approval for it from now on.
     if gate and not hospitals.isdisjoint(evaluation.hospitals):
         for held in _judged_by_results_of(version, gate, ready):

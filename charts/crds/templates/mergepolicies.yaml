@@ -466,7 +466,7 @@ spec:
                 minimum: 1
                 default: 5
               retentionDays:
-                description: How long the resources of erased vectors and of Superseded, Failed or Revoked versions
+                description: How long the resources of deleted vectors and of Superseded, Failed or Revoked versions
                   are kept.
                 type: number
                 minimum: 0

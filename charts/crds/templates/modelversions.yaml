@@ -374,7 +374,7 @@ spec:
               conditions:
                 description: 'Ready: the release is built. Served: it has passed the release gate; absent if it
                   was never held back. Revoked: an input was withdrawn. Stalled: the version is Superseded, Failed
-                  or Revoked. ResultsWithdrawn: evaluation results were erased.'
+                  or Revoked. ResultsWithdrawn: evaluation results were deleted.'
                 type: array
                 items:
                   description: A standard Kubernetes condition (https://kubernetes.io/docs/reference/using-api/,

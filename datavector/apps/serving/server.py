@@ -213,7 +213,7 @@ async def _serve(
 
 
 async def _wait_for_first_contact(watcher: ReleaseWatcher, fetcher: asyncio.Task[None], server: uvicorn.Server) -> None:
-    """Let the fetcher erase what was revoked while the server was off. An unreachable aggregator stops no hospital."""
+    """Let the fetcher delete what was revoked while the server was off. An unreachable aggregator stops no hospital."""
     started = datetime.now(UTC).replace(microsecond=0)
     while watcher.has_unconfirmed_releases(since=started) and not server.should_exit:
         if fetcher.done():

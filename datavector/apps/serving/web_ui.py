@@ -98,7 +98,7 @@ def _read_release(folder: Path) -> ReleaseInfo | None:
     """Return a release's description; None if it has no results in today's form."""
     try:
         description = read_description(folder)
-    except (OSError, ReleaseError):  # a bare ONNX file, or a release that was just erased
+    except (OSError, ReleaseError):  # a bare ONNX file, or a release that was just deleted
         return None
     return description if has_renderable_results(description) else None
 

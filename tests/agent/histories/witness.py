@@ -55,7 +55,7 @@ class Witness:
             (finetune, "write_vector", self._write_vector),
             (evaluator.ReleaseEvaluator, "evaluate", self._evaluate),
             (Client, "submit_evaluation", self._submit_evaluation),
-            (guard, "erase_reports", self._discard),
+            (guard, "delete_reports", self._discard),
             (guard, "discard_spooled_work", self._discard),
             (guard.ConsentGuard, "check", self._check),
             (guard.ConsentGuard, "permit", self._permit),

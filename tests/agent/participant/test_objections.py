@@ -1,4 +1,4 @@
-"""What an objection costs and erases, and what the agent does if it cannot tell. See also ../histories."""
+"""What an objection costs and deletes, and what the agent does if it cannot tell. See also ../histories."""
 
 import shutil
 from unittest.mock import Mock

@@ -9,7 +9,7 @@ import pytest
 from agent.evaluation.evaluate import evaluate
 from agent.releases.download import verify_download
 from agent.releases.fetch import fetch_release
-from agent.releases.page_header import ERASED
+from agent.releases.page_header import DELETED
 from agent.releases.revocation import end_models
 from agent.releases.revoked_versions import is_revoked
 from agent.settings import Training
@@ -67,7 +67,7 @@ def test_built_model_takes_the_place_of_the_preview_until_it_is_erased(members, 
 
     north.configure(personalised_model=False)
     north.run_once()
-    assert header_of(state.page) == f"{ERASED.title} {ERASED.text}"
+    assert header_of(state.page) == f"{DELETED.title} {DELETED.text}"
     assert (state.page.read_text(encoding="utf-8").endswith(body), state.page.stat().st_mode & 0o777) == (True, 0o600)
     assert PREVIEW in run_evaluate(north, model, page).verdict().text
 

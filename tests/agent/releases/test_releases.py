@@ -169,7 +169,7 @@ def test_watch_unloads_release_from_triton_if_revoked_during_next_download(
             aggregator.release()
             wait_for(downloading.is_set, "the second release is being downloaded")
             connect(aggregator.address, "south").withdraw()
-            wait_for(lambda: not list((output / "models").iterdir()), "the first release is erased")
+            wait_for(lambda: not list((output / "models").iterdir()), "the first release is deleted")
             assert not triton.ready("small", 1)
             assert not (output / "current").is_symlink()
             erased.set()

@@ -189,15 +189,15 @@ def test_poll_during_erasure_of_a_superseded_version_offers_its_successor(
     end_update(receiver, hospital("north"), hospital("south"))
     for name in ("north", "south"):
         hospital(name).send(sequence=2)
-    erase_version = receiver.store.erase_version
+    delete_version = receiver.store.delete_version
     offered = []
 
     def erase_and_poll(name: str) -> None:
-        erase_version(name)
+        delete_version(name)
         offered.append(hospital("west").client.poll().version)
         offered.append((receiver.store.root / "releases" / "small").resolve().name)  # what a server follows
 
-    monkeypatch.setattr(receiver.store, "erase_version", erase_and_poll)
+    monkeypatch.setattr(receiver.store, "delete_version", erase_and_poll)
     second_version = receiver.release()
     assert second_version.name != first_version.name
     assert offered == [second_version.name] * 2

@@ -204,7 +204,7 @@ def test_model_after_withdrawal_equals_model_built_without_that_hospital(start, 
     assert {path.name for path in (federation.receiver.store.root / "releases").iterdir()} == {"small", remaining.name}
     names = {hospital for hospital, _ in federation.receiver.store.blobs()}
     assert (names, len(federation.receiver.store.blobs())) == ({"north", "south"}, 2), (
-        "vectors retrained from its data are erased too"
+        "vectors retrained from its data are deleted too"
     )
     assert federation.retrain("north", "south").spec.generation == 1
 
@@ -304,8 +304,8 @@ def test_erased_generations_are_rebuilt_identically(start):
     federation.send(*HOSPITALS)
     first = federation.receiver.release()
     second = federation.retrain(*HOSPITALS)
-    federation.receiver.store.erase_version(first.name)
-    federation.receiver.store.erase_version(second.name)
+    federation.receiver.store.delete_version(first.name)
+    federation.receiver.store.delete_version(second.name)
     rebuilt = federation.receiver.release()
     assert (rebuilt.name, rebuilt.status.weights_sha256) == (second.name, second.status.weights_sha256)
 

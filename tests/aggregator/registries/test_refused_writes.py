@@ -142,8 +142,8 @@ def test_refused_deletion_of_an_expired_resource_is_reported(start_aggregator, m
     aggregator = start_aggregator(MemoryBackend(), "north")
     aggregator.withdraw("north")
     aggregator.settle()
-    (erased,) = aggregator.registry.vectors()
-    aggregator.registry.save(erased.with_status(erased_at=erased.status.erased_at - timedelta(days=400)))
+    (deleted,) = aggregator.registry.vectors()
+    aggregator.registry.save(deleted.with_status(erased_at=deleted.status.erased_at - timedelta(days=400)))
     aggregator.restart_operator()
     with monkeypatch.context() as patch:
         patch.setattr(aggregator.registry, "remove", refuse)

@@ -49,7 +49,7 @@ def test_restore_brings_back_replaced_vectors_and_their_model(aggregator, lost, 
     for _ in range(updates):
         send(aggregator, *HOSPITALS)
     assert not blobs & aggregator.store.blobs()
-    assert f"{backed_up.name}: its weights and release are erased (Superseded" in caplog.text
+    assert f"{backed_up.name}: its weights and release are deleted (Superseded" in caplog.text
 
     restore(aggregator, lost)
     assert aggregator.served.name == backed_up.name

@@ -61,7 +61,7 @@ def contents(root: Path) -> dict[str, tuple[bytes, int, int]]:
 
 
 def withdraw(store: Store, hospital: str, *, delete_resource: bool) -> None:
-    """Withdraw as the aggregator does: revoke the version and erase its files.
+    """Withdraw as the aggregator does: revoke the version and delete its files.
 
     Args:
         delete_resource: Also delete the version's resource.
@@ -71,9 +71,9 @@ def withdraw(store: Store, hospital: str, *, delete_resource: bool) -> None:
     Inbox(store.root).withdraw(Withdrawal.from_vector(withdrawn_vector, at(9)))
     revoked = tuple(resource.with_phase(Phase.REVOKED, now=at(9)) for resource in view.versions)
     view.model_copy(update={"versions": () if delete_resource else revoked}).write(store.root)
-    store.erase_blob(*withdrawn_vector.blob_key)
+    store.delete_blob(*withdrawn_vector.blob_key)
     for resource in revoked:
-        store.erase_version(resource.name)
+        store.delete_version(resource.name)
 
 
 def reset_prune_time(store: Store) -> None:

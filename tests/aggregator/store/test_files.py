@@ -213,8 +213,8 @@ def test_erase_version_removes_all_its_files_and_no_others(store):
         store.release(name).mkdir()
         store.release(name).with_name(f".{name}.partial").mkdir()
     assert "brain-1" in store.versions()
-    store.erase_version("brain-1")
-    store.erase_version("brain-1")
+    store.delete_version("brain-1")
+    store.delete_version("brain-1")
     assert "brain-1" not in store.versions()
     assert (store.report("brain-1"), store.report("brain-10")) == (None, {"weights_sha256": "brain-10"})
     remaining = {path.relative_to(store.root).parts[1] for path in store.root.glob("*/*")}
@@ -233,10 +233,10 @@ def test_interrupted_erase_hides_release_and_can_be_resumed(store, monkeypatch):
     with monkeypatch.context() as broken:
         broken.setattr(shutil, "rmtree", interrupted_rmtree)
         with pytest.raises(KeyboardInterrupt):
-            store.erase_version("brain-1")
+            store.delete_version("brain-1")
     assert not store.release("brain-1").exists()
     assert "brain-1" in store.versions(), "otherwise the erasure would never be resumed"
-    store.erase_version("brain-1")
+    store.delete_version("brain-1")
     assert "brain-1" not in store.versions()
     assert not list((store.root / "releases").iterdir())
 
@@ -252,15 +252,15 @@ def test_folders_with_hospital_data_are_accessible_to_owner_only(store):
 def test_erase_version_raises_if_removal_fails(store):
     store.version("brain-1").write_text("no folder")
     with pytest.raises(NotADirectoryError):
-        store.erase_version("brain-1")
+        store.delete_version("brain-1")
 
 
 def test_erase_blob_removes_file_and_tolerates_missing_one(store):
-    store.erase_blob("north", "sha256:" + "0" * 64)
+    store.delete_blob("north", "sha256:" + "0" * 64)
     blob = store.blob("north", "sha256:" + "0" * 64)
     blob.parent.mkdir(parents=True)
     blob.write_bytes(b"x")
-    store.erase_blob("north", "sha256:" + "0" * 64)
+    store.delete_blob("north", "sha256:" + "0" * 64)
     assert not blob.exists()
 
 

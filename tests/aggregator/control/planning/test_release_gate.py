@@ -10,7 +10,7 @@ import pytest
 
 from aggregator.control.planning.policy_state import PolicyState
 from aggregator.control.planning.versions import plan_versions
-from aggregator.control.planning.withdrawn_results import approval_reason, plan_result_erasure
+from aggregator.control.planning.withdrawn_results import approval_reason, plan_result_deletion
 from aggregator.resources.policy import GateCriterion, MergePolicy
 from aggregator.resources.version import SERVED, ModelVersion, Phase, newest_served
 from aggregator.store.restore_hold import RestoreHold
@@ -289,5 +289,5 @@ def test_withdrawal_that_moves_the_served_threshold_does_not_open_the_gate(measu
         old.with_status(evaluation=evaluation(west=True)),
         new.with_status(evaluation=evaluation(north=False, south=False)),
     ]
-    action = plan_result_erasure(ready[0], {"west"}, merge_policy.spec.gate, ready, at(700))
+    action = plan_result_deletion(ready[0], {"west"}, merge_policy.spec.gate, ready, at(700))
     assert bool(approval_reason(action.resource)) == needs_approval

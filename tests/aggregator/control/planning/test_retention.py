@@ -1,10 +1,10 @@
-"""Data retention: which jobs are stopped, which files are erased, and which resources expire."""
+"""Data retention: which jobs are stopped, which files are deleted, and which resources expire."""
 
 from __future__ import annotations
 
 from dataclasses import replace
 
-from aggregator.control.planning.actions import EraseBlob, EraseVersion, StopJob
+from aggregator.control.planning.actions import DeleteBlob, DeleteVersionFiles, StopJob
 from aggregator.control.planning.retention import expired_resources, plan_file_removal
 from aggregator.control.planning.vector_index import VectorIndex
 from aggregator.control.planning.versions import plan_versions
@@ -21,7 +21,7 @@ def test_superseded_version_has_job_stopped_before_files_are_erased():
     assert plan_versions(state, at(560)) == []
     assert removals(state, on_disk=name, now=at(560)) == [StopJob(old.name)]
     ended = replace(state, running=frozenset())
-    assert removals(ended, on_disk=name, now=at(560)) == [EraseVersion(old.name)]
+    assert removals(ended, on_disk=name, now=at(560)) == [DeleteVersionFiles(old.name)]
     assert removals(ended, now=at(560)) == []
 
 
@@ -30,7 +30,7 @@ def test_revoked_version_is_erased_even_if_policy_is_deleted():
     ready = version(policy("gone"), EAST, SOUTH, phase=Phase.READY)
     names = {revoked.name, ready.name}
     actions = plan_file_removal((revoked, ready), (), running=(), on_disk=names, policies=(), now=at(1))
-    assert list(actions.values()) == [EraseVersion(revoked.name)]
+    assert list(actions.values()) == [DeleteVersionFiles(revoked.name)]
 
 
 def test_replaced_blob_is_erased_once_no_version_needs_it():
@@ -41,9 +41,9 @@ def test_replaced_blob_is_erased_once_no_version_needs_it():
     ready = version(policy(), NORTH, SOUTH, phase=Phase.READY, at=10)
     assert removals(replace(state, versions=(ready,)), now=at(100)) == [], "its replacement may be quarantined"
     without_replaced = version(policy(), newer, SOUTH, phase=Phase.READY, at=50)
-    (erase,) = removals(replace(state, versions=(ready, without_replaced)), now=at(100))
-    assert isinstance(erase, EraseBlob)
-    assert erase.vector.name == NORTH.name
+    (delete,) = removals(replace(state, versions=(ready, without_replaced)), now=at(100))
+    assert isinstance(delete, DeleteBlob)
+    assert delete.vector.name == NORTH.name
 
 
 def test_blob_is_kept_while_another_policy_needs_it():

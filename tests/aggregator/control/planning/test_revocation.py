@@ -7,7 +7,7 @@ from datetime import datetime
 
 import pytest
 
-from aggregator.control.planning.actions import EraseVersion, StopJob
+from aggregator.control.planning.actions import DeleteVersionFiles, StopJob
 from aggregator.control.planning.input_status import mark_erased, with_vector_status
 from aggregator.control.planning.policy_state import PolicyState
 from aggregator.control.planning.revocation import revoke_affected
@@ -59,7 +59,7 @@ def test_revocation_stops_job_then_erases_version_then_blob():
     busy = replace(state, running=name)
     assert removals(busy, on_disk=name, now=at(1000)) == [StopJob(old.name)], "it may still be reading the blob"
     files, blob = removals(state, on_disk=name, now=at(1000))
-    assert files == EraseVersion(old.name)
+    assert files == DeleteVersionFiles(old.name)
     assert (blob.vector.name, blob.vector.status.erased_at) == ("north-1", at(1000))
     assert blob.vector.spec.consent is Consent.WITHDRAWN
     assert removals(replace(state, vectors=(blob.vector, SOUTH)), now=at(1001)) == []

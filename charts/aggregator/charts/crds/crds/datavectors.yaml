@@ -220,7 +220,7 @@ spec:
                 type: string
                 format: date-time
               erasedAt:
-                description: When the file was erased from the store.
+                description: When the file was deleted from the store.
                 type: string
                 format: date-time
               mergedIn:

@@ -15,18 +15,18 @@ from datavector.training.disk_usage import RESULT_FILE
 from datavector.utils.fs import sha256_file
 
 
-def erase_reports(state: StateFolder) -> None:
+def delete_reports(state: StateFolder) -> None:
     """Delete what evaluations have left in the state folder: cached features and logits, and the local report."""
     _delete([state.baselines, *state.root.glob(f"{state.page.stem}.*")])
-    erase_scratch_folders(state)
+    delete_scratch_folders(state)
 
 
-def erase_scratch_folders(state: StateFolder) -> None:
+def delete_scratch_folders(state: StateFolder) -> None:
     """Delete what a killed task has left: a release that may be revoked."""
     _delete(filter(Path.is_dir, state.evaluation_folder.glob("*")))
 
 
-def erase_trainings(state: StateFolder) -> bool:
+def delete_trainings(state: StateFolder) -> bool:
     """Delete checkpoints, and undelivered vectors with their weights. Return whether there was anything to delete.
 
     RESULT_FILE is kept. It holds no image data, and the next training needs it to notice that the images have changed.

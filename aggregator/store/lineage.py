@@ -1,6 +1,6 @@
-"""The erasure rule: which data must go when consent is withdrawn. The store and its backups both follow it.
+"""The deletion rule: which data must go when consent is withdrawn. The store and its backups both follow it.
 
-A withdrawal erases the vector, every version that contains it, and every vector that was retrained from one of those
+A withdrawal deletes the vector, every version that contains it, and every vector that was retrained from one of those
 versions. A version of DataVector up to 0.22.0 may also list guests' statistics, which count like its vectors.
 
 Tests: tests/aggregator/control/planning/test_revocation.py, tests/aggregator/store/test_histories.py.
@@ -107,7 +107,7 @@ class Lineage:
         return sources | {upload for upload, _ in self.vectors}
 
     def withdrawn_data(self, digests: Collection[str]) -> WithdrawnData:
-        """Apply the erasure rule to the withdrawn uploads with these digests, and to versions that are Revoked.
+        """Apply the deletion rule to the withdrawn uploads with these digests, and to versions that are Revoked.
 
         One step suffices, because a version lists the sources of the versions that it builds on among its own.
         """
