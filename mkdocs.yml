@@ -35,39 +35,32 @@ markdown_extensions:
 
 nav:
   - Overview: index.md
-  - Installation: installation.md
   - Get started:
-      - quickstart.md
-      - simulation.md
+      - run-a-study.md
+      - try-the-demo.md
+      - installation.md
+      - simulate-your-images.md
       - run-on-kubernetes.md
   - Concepts:
       - architecture.md
+      - training-and-tuning.md
       - benchmarks.md
   - Hospitals:
       - install-the-agent.md
-      - data.md
-      - hospital.md
+      - prepare-the-data.md
+      - operate-the-agent.md
       - personalised-model.md
-      - serve-in-the-hospital.md
-      - consent.md
+      - consent-and-withdrawal.md
       - erasure.md
-      - erasure-details.md
-      - withdrawal.md
-      - agent-without-kubernetes.md
-      - air-gapped-agent.md
   - Aggregator teams:
       - install-the-aggregator.md
-      - platforms.md
-      - standalone.md
-      - consortium.md
-      - aggregator.md
-      - kubernetes.md
+      - coordinate-hospitals.md
+      - operate-the-aggregator.md
   - Model users:
-      - inference.md
+      - serving.md
       - onnx.md
-      - triton.md
       - pacs.md
-      - python.md
+      - python-api.md
   - Operations:
       - certificates.md
       - backup-and-restore.md
@@ -75,13 +68,12 @@ nav:
       - troubleshooting.md
       - upgrading.md
   - Risk reviewers:
-      - Privacy: privacy.md
-      - Security: security.md
-      - Compliance: compliance.md
+      - privacy.md
+      - security.md
+      - compliance.md
   - Reference:
-      - Commands and settings: reference.md
-      - Custom resources: resources.md
-      - onnx-reference.md
+      - reference.md
+      - custom-resources.md
       - Agent chart values: charts/agent.md
       - Aggregator chart values: charts/aggregator.md
       - CRD chart: charts/crds.md
@@ -89,6 +81,6 @@ nav:
   - Contributors:
       - Contributing: contributing.md
       - Development: development.md
-      - Released versions: released.md
+      - Stored formats: released.md
       - Run the benchmarks: bench.md
       - Report a vulnerability: security-policy.md

@@ -21,7 +21,7 @@ from datavector.utils.fs import write_json
 
 logger = logging.getLogger(__name__)
 
-RENAMING_GUIDE = "docs/consortium.md#renaming-a-hospital"
+RENAMING_GUIDE = "docs/coordinate-hospitals.md#renaming-a-hospital"
 
 SentVector = tuple[str, str]
 """The digest of the base model, and the SHA-256 of a vector; see `Ledger.vectors`."""

@@ -82,7 +82,7 @@ class Data(Section):
     consent: TextMap = Field(
         default_factory=dict,
         description="The manifest's columns for consent, with the values that mean yes, such as {consent: 'yes'}. Any "
-        "other answer excludes all of that patient's images: see docs/consent.md#consent-in-the-manifest. "
+        "other answer excludes all of that patient's images: see docs/consent-and-withdrawal.md#consent-in-the-manifest. "
         "Helm's --set-json replaces the table, so use --set-string.",
     )
     select: TextMap = Field(

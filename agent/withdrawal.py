@@ -24,7 +24,9 @@ from datavector.utils.fs import claim_folder, is_empty_folder
 from datavector.wire.v1.exchange_pb2 import WithdrawReply
 
 WITHDRAW_RETRY_SECONDS = 300  # long enough for an aggregator restart, short enough for a waiting person
-COST_TO_OTHERS = "the other hospitals may have to train again; see docs/withdrawal.md#what-a-withdrawal-costs"
+COST_TO_OTHERS = (
+    "the other hospitals may have to train again; see docs/consent-and-withdrawal.md#what-a-withdrawal-costs"
+)
 
 
 def withdraw(

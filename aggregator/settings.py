@@ -130,7 +130,9 @@ class ClusterReceiverSettings(ReceiverSettings):
 class AggregatorSettings(SigningSettings, ClusterReceiverSettings):
     """Settings of the embedded aggregator, which runs receiver and reconciler in one process without Kubernetes."""
 
-    policy: Path = Field(description="YAML file with MergePolicy documents, see docs/aggregator.md#merge-policy.")
+    policy: Path = Field(
+        description="YAML file with MergePolicy documents, see docs/coordinate-hospitals.md#merge-policy."
+    )
     base: Path | None = Field(default=None, description="Base model to import into the store at start.")
     restore_from: str | None = Field(
         default=None, description="Target of `datavector backup`, from which an empty store is restored at start."

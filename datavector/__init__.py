@@ -5,7 +5,7 @@
     result = datavector.simulate(["north", "south", "east"])
     datavector.load_release("simulation/release", unsigned=True).classify("image.jpg")
 
-The names in `__all__` are the public API; see docs/python.md. Each is imported on first use, so that importing the
+The names in `__all__` are the public API; see docs/python-api.md. Each is imported on first use, so that importing the
 package loads neither NumPy nor PyTorch.
 """
 

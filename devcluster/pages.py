@@ -23,7 +23,7 @@ def page(name: str, replacements: Mapping[str, str] | None = None) -> str:
     """Return a page's text with replacements, such as other names and smaller workloads.
 
     Args:
-        name: The path relative to the project, such as docs/hospital.md.
+        name: The path relative to the project, such as docs/operate-the-agent.md.
         replacements: New text by original text. Each original must occur in the page.
     """
     text = (ROOT / name).read_text(encoding="utf-8")

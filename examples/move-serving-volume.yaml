@@ -1,4 +1,4 @@
-# Mounts the hospital server's volume and a new one, for an hour: see docs/serve-in-the-hospital.md#moving-the-servers-volume.
+# Mounts the hospital server's volume and a new one, for an hour: see docs/personalised-model.md#moving-the-servers-volume.
 # Set IMAGE, NODE, and the new claim's size and class. On OpenShift, leave out the IDs 10001.
 apiVersion: v1
 kind: List

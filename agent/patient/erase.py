@@ -84,7 +84,7 @@ def _ask_for_account(settings: AgentSettings, state: StateFolder) -> Account:
     if hospital and has_other_name(state, hospital, state.ledger.active_results()):
         raise Refused(
             "some uploads were sent under another name of this hospital",
-            remedy="use the certificate with that name; see docs/consortium.md#renaming-a-hospital",
+            remedy="use the certificate with that name; see docs/coordinate-hospitals.md#renaming-a-hospital",
         )
     return account
 

@@ -344,7 +344,7 @@ class Uploads:
             if any(vector.spec.artifact.digest == spec.artifact.digest for vector in vectors.values()):
                 raise UsageError(
                     "the aggregator has this vector under another hospital's name, and would count it twice",
-                    remedy="use the earlier certificate, and see docs/consortium.md#renaming-a-hospital",
+                    remedy="use the earlier certificate, and see docs/coordinate-hospitals.md#renaming-a-hospital",
                 )
             if spec.sequence < newest_sequence:
                 raise Replaced(

@@ -73,7 +73,7 @@ class Trigger(FrozenModel):
     min_interval_seconds: Seconds | None = Field(
         default=None,
         description="Minimum time from the start of an update until new data begin the next. If it is set, running "
-        "agents look for new images by themselves. See docs/consortium.md#new-images.",
+        "agents look for new images by themselves. See docs/coordinate-hospitals.md#new-images.",
     )
 
     @model_validator(mode="after")
@@ -117,7 +117,7 @@ class GenerationSettings(FrozenModel):
 class GateCriterion(FrozenModel):
     label: str = Field(min_length=1, description="Class of the base model, such as melanoma.")
     measure: Literal["sensitivity", "specificity", "auroc"] = Field(
-        description="The metric to check. See docs/aggregator.md#release-gate."
+        description="The metric to check. See docs/coordinate-hospitals.md#release-gate."
     )
     least: float | None = Field(default=None, ge=0, le=1, description="Minimum value of the metric.")
     most_below: float | None = Field(
@@ -197,7 +197,7 @@ class PolicySpec(FrozenModel):
     gate: ReleaseGate | None = Field(
         default=None,
         description="Release gate that a Ready version must pass before it is served. Some checks apply even without "
-        "a gate. See docs/aggregator.md#release-gate.",
+        "a gate. See docs/coordinate-hospitals.md#release-gate.",
     )
     about: CardFields = Field(
         default=CardFields(), description="Model card fields, such as the intended use; shown in reports."

@@ -4,7 +4,7 @@
 
 Each set becomes a folder with images, manifest.csv and CREDITS.md, which has the licence. The same command resumes
 after an interruption. Downloads are kept in OUTPUT/.cache, which may be deleted afterwards. Needs git 2.29 or newer.
-docs/simulation.md#public-data-sets has the `simulate` command of each set.
+docs/simulate-your-images.md#public-data-sets has the `simulate` command of each set.
 """
 
 from __future__ import annotations

@@ -48,7 +48,7 @@ data:
   # ignored.
   labels: {}
   # The manifest's columns for consent, with the values that mean yes, such as {consent: 'yes'}. Any other answer
-  # excludes all of that patient's images: see docs/consent.md#consent-in-the-manifest. Helm's --set-json replaces the
+  # excludes all of that patient's images: see docs/consent-and-withdrawal.md#consent-in-the-manifest. Helm's --set-json replaces the
   # table, so use --set-string.
   consent: {}
   # Chooses the manifest's rows with these values, such as {Frontal/Lateral: Frontal}. With study-level labels,
@@ -301,7 +301,7 @@ networkPolicy:
 personalisedModel: false
 
 # An inference server on CPUs, for the personalised model if that is on, and otherwise for the release. It follows
-# revocations in every mode. See docs/serve-in-the-hospital.md.
+# revocations in every mode. See docs/personalised-model.md#serve-in-the-hospital.
 serving:
   # Create the Deployment and Service <release>-serving, with HTTP on port 8000 and gRPC on 8001.
   enabled: false

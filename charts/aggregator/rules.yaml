@@ -141,7 +141,7 @@ groups:
             its certificate is valid. `kubectl -n {{ $labels.namespace }} logs -l
             app.kubernetes.io/name=datavector-receiver --tail=-1 | grep {{ $labels.hospital }}` shows each call that was
             refused. If the hospital has left permanently, put it on the deny list, which ends this alert.
-          runbook: docs/kubernetes.md#deny-list
+          runbook: docs/operate-the-aggregator.md#deny-list
 
   - name: datavector-operator
     rules:
@@ -249,7 +249,7 @@ groups:
             15 minutes. New vectors are not reaching a model, and after a withdrawal there may be no model at all.
             The column WAITING-FOR of `kubectl -n {{ $labels.namespace }} get mergepolicies` says
             why; problems with memory, nodes, quotas or the image are fixed in the policy's spec.job.
-          runbook: docs/kubernetes.md#merge-jobs
+          runbook: docs/operate-the-aggregator.md#merge-jobs
       - alert: DataVectorModelLost
         # DataVectorNoModel covers policies that have had no model for longer than this window.
         expr: >-
@@ -264,7 +264,7 @@ groups:
             for 15 minutes: servers reject requests. After a withdrawal, a cohort must train again. The column
             WAITING-FOR of `kubectl -n {{ $labels.namespace }} get mergepolicies` shows which hospitals are needed:
             ask these hospitals to run their agents.
-          runbook: docs/kubernetes.md#status
+          runbook: docs/operate-the-aggregator.md#status
       - alert: DataVectorModelNotLoaded
         # Fewer servers have a policy's model than are running. A server has a confirmation time for each loaded model.
         # The chart narrows the first selector to its value serving.policy.
@@ -297,7 +297,7 @@ groups:
             until a person approves it. `kubectl -n {{ $labels.namespace }} get modelversions -o wide` shows it as
             Ready, with AtGate in the column GATE. To approve VERSION: `kubectl -n {{ $labels.namespace }} patch mergepolicy
             {{ $labels.policy }} --type=merge -p '{"spec":{"gate":{"approved":"VERSION","approvedBy":"YOUR NAME"}}}'`.
-          runbook: docs/aggregator.md#release-gate
+          runbook: docs/coordinate-hospitals.md#release-gate
       - alert: DataVectorGateHolds
         expr: max by (namespace, job, policy) (last_over_time(datavector_versions_at_gate{waits_for="figures"}[1h])) > 0
         for: 3d
@@ -309,7 +309,7 @@ groups:
             condition Served (`kubectl -n {{ $labels.namespace }} describe modelversions`) says which metric is missing,
             or how many hospitals must still evaluate it. Ask them to run their agents, or approve the version as it is. A
             policy without spec.gate holds a version back until it has thresholds; otherwise check the gate's criteria.
-          runbook: docs/aggregator.md#release-gate
+          runbook: docs/coordinate-hospitals.md#release-gate
       - alert: DataVectorNoModel
         expr: >-
           time() - max by (namespace, job, policy)
@@ -322,7 +322,7 @@ groups:
             Clients get no release of policy {{ $labels.policy }} in namespace {{ $labels.namespace }}, for
             {{ $value | humanizeDuration }} now. The column WAITING-FOR of `kubectl -n {{ $labels.namespace }} get
             mergepolicies` says what it is waiting for: ask the hospitals that it names, or lower trigger.minHospitals.
-          runbook: docs/kubernetes.md#status
+          runbook: docs/operate-the-aggregator.md#status
       - alert: DataVectorErasureDue
         expr: >-
           min by (namespace, job, policy)
@@ -348,7 +348,7 @@ groups:
             get modelversions -o wide` says why; lack of memory or of a node is fixed in the policy's spec.job. The
             Job's log has details: `kubectl -n {{ $labels.namespace }} logs -l app.kubernetes.io/name=datavector-job
             --tail=20`. Transient failures are retried indefinitely.
-          runbook: docs/kubernetes.md#merge-jobs
+          runbook: docs/operate-the-aggregator.md#merge-jobs
       - alert: DataVectorVersionFailed
         expr: max by (namespace, job) (datavector_versions{phase="Failed"}) > 0
         for: 1m
@@ -371,7 +371,7 @@ groups:
             {{ $value }} DataVectors in namespace {{ $labels.namespace }} are quarantined and are not merged. The
             condition gives the reason and the value (`kubectl -n {{ $labels.namespace }} describe datavectors`). Ask the
             hospital; then set spec.accepted to true, or have it withdraw the vector and send another.
-          runbook: docs/aggregator.md#quarantine
+          runbook: docs/coordinate-hospitals.md#quarantine
       - alert: DataVectorFilesMissing
         expr: >-
           max by (namespace, job)
@@ -397,7 +397,7 @@ groups:
             for {{ $value | humanizeDuration }}. `kubectl -n {{ $labels.namespace }} describe
             mergepolicy {{ $labels.policy }}` names the hospitals that it waits for, and those that decline: ask them to
             check their agents. A step that lacks enough vectors goes on waiting after its deadline.
-          runbook: docs/kubernetes.md#updates
+          runbook: docs/operate-the-aggregator.md#updates
 
       - alert: DataVectorBackupOld
         # The chart sets these hours: prometheusRule.backupHours.
@@ -439,7 +439,7 @@ groups:
             A hospital has withdrawn its data from a model, and for a minute the Triton server in namespace
             {{ $labels.namespace }} has not confirmed unloading it. The log of datavector release fetch, which keeps
             retrying, says why (MAY STILL SERVE). If this does not resolve soon, stop that Triton server.
-          runbook: docs/triton.md#triton
+          runbook: docs/onnx.md#triton
 
   - name: datavector-serving
     rules:

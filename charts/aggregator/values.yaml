@@ -47,7 +47,7 @@ denied: []
 # Optional BaseModel resources, as a map from name to the spec that `datavector base import` prints.
 baseModels: {}
 
-# MergePolicy resources, as a map from name to spec; see docs/aggregator.md#merge-policy.
+# MergePolicy resources, as a map from name to spec; see docs/coordinate-hospitals.md#merge-policy.
 policies: {}
 
 # The volume with base models, vectors, versions and releases. Back it up, and encrypt it. Uninstalling keeps it.
@@ -220,12 +220,12 @@ operator:
   # Seconds after which files that no resource refers to are deleted.
   graceSeconds: 86400
 
-# An in-cluster inference server for the newest model of each policy; see docs/kubernetes.md.
+# An in-cluster inference server for the newest model of each policy; see docs/operate-the-aggregator.md.
 serving:
   # Create the Deployment and Service <release>-serving, with HTTP on port 8000 and gRPC on 8001.
   enabled: false
   # Name of the one MergePolicy to serve. The servers then download its model from the receiver, and run on any node; see
-  # docs/kubernetes.md#serving-on-any-node. By default they mount the store, and serve all policies.
+  # docs/operate-the-aggregator.md#serving-on-any-node. By default they mount the store, and serve all policies.
   policy: ""
   # With serving.policy: name of a Secret with tls.crt, tls.key and ca.crt of the read-only client <release>-reader. By
   # default <release>-reader-tls, which tls.certManager issues if it is set.
@@ -263,7 +263,7 @@ serving:
     type: ClusterIP
     # Annotations of the Service, e.g. for a cloud load balancer.
     annotations: {}
-  # Inference on an NVIDIA GPU: see docs/kubernetes.md#serving-on-a-gpu.
+  # Inference on an NVIDIA GPU: see docs/operate-the-aggregator.md#serving-on-a-gpu.
   gpu:
     # Give each Pod one GPU, and the image with the CUDA libraries: image.repository with the suffix -gpu.
     enabled: false
@@ -271,7 +271,7 @@ serving:
     resource: nvidia.com/gpu
     # RuntimeClass of Pods with a GPU, such as nvidia, where the cluster needs one.
     runtimeClassName: ""
-  # CPU and memory; see docs/kubernetes.md#sizing. Add about 230 MiB for each further policy, or 950 MiB for each ViT-B
+  # CPU and memory; see docs/operate-the-aggregator.md#sizing. Add about 230 MiB for each further policy, or 950 MiB for each ViT-B
   # policy. Images in requests need memory too. An empty CPU request means 100m, or 500m with autoscaling.
   resources:
     requests:

@@ -526,9 +526,9 @@ def test_prometheus_rule_uses_release_namespace_and_chart_settings(helm: Path):
         away["expr"]
         == f"time() - max by (namespace, job, hospital) (last_over_time({last_seen_metric}[3m])) > 7 * 86400"
     )
-    assert away["annotations"]["runbook"] == "docs/kubernetes.md#deny-list"
+    assert away["annotations"]["runbook"] == "docs/operate-the-aggregator.md#deny-list"
     linked = rules(docsUrl="https://git.example.org/docs/")["DataVectorHospitalAway"]["annotations"]
-    assert linked["runbook_url"] == "https://git.example.org/docs/kubernetes.md#deny-list"
+    assert linked["runbook_url"] == "https://git.example.org/docs/operate-the-aggregator.md#deny-list"
 
 
 def test_serving_pod_mounts_releases_but_neither_vectors_nor_tls_key(helm: Path):

@@ -57,7 +57,7 @@ def test_documented_upgrade_adopts_older_crds(cluster, helm, terminal, creator):
     _, upgrade = next(steps(for_helm(helm, section(page("docs/upgrading.md"), "Aggregator in Kubernetes"))))
     terminal.type(upgrade)
     assert rules(cluster.get("crd/datavectors.datavector.dev")) == current
-    removal = page("docs/kubernetes.md", {"$ kubectl delete namespace datavector\n": ""})
+    removal = page("docs/operate-the-aggregator.md", {"$ kubectl delete namespace datavector\n": ""})
     terminal.follow(section(removal, "Complete removal"))
 
 

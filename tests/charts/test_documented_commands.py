@@ -58,7 +58,7 @@ def test_documented_helm_commands_have_valid_flags_and_render(helm: Path, name: 
 
 def test_documented_agent_upgrades_render(helm: Path, tmp_path: Path):
     write_hospital_values(tmp_path)
-    text = page("docs/install-the-agent.md") + page("docs/withdrawal.md")
+    text = page("docs/install-the-agent.md") + page("docs/consent-and-withdrawal.md")
     text += section(page("docs/upgrading.md"), "Agent in Kubernetes")
     (install,) = (line for line in commands(text, "helm") if line.startswith("install"))
     install_flags = value_flags(shlex.split(install), tmp_path)

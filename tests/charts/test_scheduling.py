@@ -15,7 +15,7 @@ from tests.integration.processes import ROOT, until
 
 READY = {"conditions": [{"type": "Ready", "status": "True"}]}
 GPU = "nvidia.com/gpu"
-WITHDRAWAL_PAGE = (ROOT / "docs/withdrawal.md").read_text()
+WITHDRAWAL_PAGE = (ROOT / "docs/consent-and-withdrawal.md").read_text()
 ZONE = "topology.kubernetes.io/zone"
 HOSPITAL_WITH_SERVER = "aggregator=localhost:1,data.existingClaim=south-state,serving.enabled=true,serving.open=true"
 SERVERS = "aggregator-serving"
@@ -161,7 +161,7 @@ def test_adding_a_gpu_moves_a_hospitals_agent_and_server(cluster, pause):
     cluster.run(f"helm install south charts/agent --set {HOSPITAL_WITH_SERVER}")
     (node,) = cluster.roll_out("south-serving")
     assert cluster.nodes_of("south") == [node] * 2 != ["gpu"] * 2
-    doc = page("docs/hospital.md", {" --namespace north": "", "north": "south"})
+    doc = page("docs/operate-the-agent.md", {" --namespace north": "", "north": "south"})
     (_, suspend), (_, resume) = steps(section(doc, "Pause"))
     if pause == "scaled":
         cluster.run("kubectl scale deployment/south --replicas=0")

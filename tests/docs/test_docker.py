@@ -11,7 +11,7 @@ from devcluster.pages import blocks, page, section
 from tests.docs.documented_commands import parse_command
 
 IMAGE = " registry.example.org/datavector-agent:"  # and a version
-GUIDE = page("docs/agent-without-kubernetes.md")
+GUIDE = page("docs/operate-the-agent.md")
 SECTIONS = section(GUIDE, "With Docker") + section(GUIDE, "Commands of other pages")
 
 

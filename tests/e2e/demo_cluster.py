@@ -33,7 +33,7 @@ def test_demo_cluster_prints_what_the_guide_shows_and_is_removed(tmp_path, monke
             assert "remove it first" in make("e2e").stdout
         terminal = Terminal(workspace.FOLDER, workspace.environment(), tmp_path / "transcript.txt")
         terminal.follow(section(text, "Describe the policy"))
-        _, (_, withdraw) = steps(section(page("docs/withdrawal.md", {"north": "south"}), "Withdraw"))
+        _, (_, withdraw) = steps(section(page("docs/consent-and-withdrawal.md", {"north": "south"}), "Withdraw"))
         withdrawal = terminal.type(withdraw)
         terminal.follow(section(text, "Withdraw a hospital"))
     except AssertionError:

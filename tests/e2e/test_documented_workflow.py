@@ -98,7 +98,7 @@ def test_installed_agent_trains_and_uploads_vector(
     assert " is served" in in_receiver(aggregator, "datavector status --store /store --wait")
     north.until(lambda: "evaluation of" in north.kubectl("logs", "deployment/north"))
     verify = section(doc, "4. Verify the upload").replace(" --follow\n", "\n")
-    for part in (verify, section(page("docs/hospital.md"), "Ledger")):
+    for part in (verify, section(page("docs/operate-the-agent.md"), "Ledger")):
         assert not_printed(part, "\n".join(hospital.follow(part).values())) == []
 
 
@@ -219,7 +219,9 @@ def test_denied_hospital_stays_denied_after_helm_rollback(platform: Terminal, ho
         )
     )
     assert "is on the deny list" in hospital.type(f"{fetch} || true")
-    (unblock,) = (line for line in page("docs/kubernetes.md").splitlines() if "datavector unblock south" in line)
+    (unblock,) = (
+        line for line in page("docs/operate-the-aggregator.md").splitlines() if "datavector unblock south" in line
+    )
     platform.type(unblock.replace("unblock south", "unblock north"))
     aggregator.until(lambda: ": brain-mri-" in hospital.type(f"{fetch} || true"))
 
@@ -287,7 +289,9 @@ def test_emptied_volume_serves_again_from_a_backup_taken_during_a_merge(platform
 def test_restore_after_a_mistyped_target_holds_back_the_model_of_a_denied_hospital(
     platform: Terminal, aggregator: Space
 ):
-    doc = page("docs/kubernetes.md", {"south": "north"}) + page("docs/withdrawal.md", {"=east": "=north"})
+    doc = page("docs/operate-the-aggregator.md", {"south": "north"}) + page(
+        "docs/consent-and-withdrawal.md", {"=east": "=north"}
+    )
     served = aggregator.get(POLICY)["status"]["servedVersion"]
     back_up(aggregator, "before-withdrawal")
     platform.type(blocks(section(doc, "Deny list"))[0][1])
@@ -323,7 +327,7 @@ def test_hospital_withdraws_rejoins_upgrades_and_uninstalls(
 ):
     names = [vector["metadata"]["name"] for vector in aggregator.items("datavectors")]
     version = json.loads(output_of(platform.follow(serving_section), "/predict"))["model"]["version"]
-    withdrawal = page("docs/withdrawal.md")
+    withdrawal = page("docs/consent-and-withdrawal.md")
     printed = hospital.follow(section(withdrawal, "Withdraw") + section(withdrawal, "Rejoin"))
     predict_command = next(line for _, line in steps(serving_section) if "/predict" in line)
     aggregator.until(lambda: f'"version":"{version}"' not in platform.type(predict_command))
@@ -333,13 +337,13 @@ def test_hospital_withdraws_rejoins_upgrades_and_uninstalls(
         aggregator.wait(f"datavectors/{name}", "jsonpath={.spec.consent}=Withdrawn")
     hospital.follow(section(page("docs/upgrading.md"), "Agent in Kubernetes"))
     hospital.type("kubectl -n north rollout status deployment/north")
-    hospital.follow(section(page("docs/hospital.md"), "Uninstall"))
+    hospital.follow(section(page("docs/operate-the-agent.md"), "Uninstall"))
     assert '"what": "withdrawal"' in (hospital.folder / "north-ledger.jsonl").read_text()
     assert "north-state" in north.kubectl("get", "pvc", "--output=name")
 
 
 def test_aggregator_data_survives_upgrade_and_uninstall(platform: Terminal, aggregator: Space, helm: Path):
-    doc = page("docs/kubernetes.md")
+    doc = page("docs/operate-the-aggregator.md")
     platform.type(inline_command(doc, "kubectl config set-context"))
     printed = platform.follow(for_helm(helm, section(page("docs/upgrading.md"), "Aggregator in Kubernetes")))
     assert "deployed" in output_of(printed, "helm history aggregator")
@@ -365,13 +369,13 @@ def test_agent_reinstalls_after_its_namespace_is_deleted(platform: Terminal, agg
 def test_complete_removal_leaves_nothing_and_crds_reinstall(platform: Terminal, aggregator: Space):
     if not aggregator.cluster.is_disposable:
         pytest.skip("the cluster is not ours alone")
-    doc = page("docs/kubernetes.md")
+    doc = page("docs/operate-the-aggregator.md")
     platform.follow(section(doc, "Complete removal"))
     kinds = "crd,clusterrole,clusterrolebinding,validatingadmissionpolicy,validatingadmissionpolicybinding"
     assert "datavector" not in aggregator.cluster.kubectl("get", kinds, "--output=name")
     assert "datavector" not in platform.type("kubectl get secrets --all-namespaces --selector=owner=helm")
     assert "STATUS: deployed" in platform.type(
-        inline_command(page("docs/platforms.md"), "helm install datavector-crds")
+        inline_command(page("docs/install-the-aggregator.md"), "helm install datavector-crds")
     )
 
 
@@ -462,7 +466,7 @@ def hospital(shell_environment: dict[str, str], tmp_path_factory: pytest.TempPat
 def serving_section(platform: Terminal) -> Iterator[str]:
     """Enable the inference server. Yield the guide's section on it, with a free port."""
     if not (platform.folder / "token").exists():
-        platform.type(commands(section(page("docs/kubernetes.md"), "Serving"))[0])
+        platform.type(commands(section(page("docs/operate-the-aggregator.md"), "Serving"))[0])
     platform.type(
         "helm upgrade aggregator charts/aggregator --namespace datavector --values aggregator.yaml "
         f"--set {SERVING} --wait"

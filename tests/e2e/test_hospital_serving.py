@@ -131,7 +131,7 @@ def sign_releases_again(shell, aggregator):
 def restore_agent(shell, east):
     read_ledger = partial(east.kubectl, "exec", "deployment/east", "--", "cat", "/state/ledger.jsonl")
     ledger, volume = read_ledger(), east.get("pvc/east-state")["metadata"]["uid"]
-    for commands in shell_blocks(page("docs/hospital.md", {"north": "east"}), "In Kubernetes"):
+    for commands in shell_blocks(page("docs/operate-the-agent.md", {"north": "east"}), "In Kubernetes"):
         shell.type(commands)
     assert east.get("pvc/east-state")["metadata"]["uid"] != volume
     assert read_ledger().startswith(ledger)
@@ -144,7 +144,7 @@ def test_hospital_serves_clients_and_its_pacs_until_another_hospital_withdraws(c
     replacements = {"north": "east", "LoadBalancer": "ClusterIP"}
     if orthanc:
         replacements |= {":104": f":{orthanc.dicom}", "10.0.0.7": GATEWAY, "{PACS": "{ORTHANC", ": PACS": ": ORTHANC"}
-    doc = page("docs/serve-in-the-hospital.md", replacements)
+    doc = page("docs/personalised-model.md", replacements)
 
     def connect(server):
         """Return a function for the version that answers, which is "" if none does."""

@@ -252,7 +252,7 @@ def test_requests_succeed_through_an_outage_with_a_rollout_and_a_scale_up_until_
     space.run_pod("client", AGGREGATOR.tag, ["python", "-c", CLIENT, read_token(shell)])
     shell.type(f"{UPGRADE} --set serving.policy=")  # the way back, from which existing installations start
     space.wait_for_servers(1)
-    manual = section(page("docs/kubernetes.md", NAMES | {"brain-mri": "trial"}), "Serving on any node")
+    manual = section(page("docs/operate-the-aggregator.md", NAMES | {"brain-mri": "trial"}), "Serving on any node")
     shell.follow(manual)
     shell.save("serving.yaml", dict(blocks(manual))["yaml"])
     shell.type(f"{UPGRADE} --values serving.yaml")

@@ -93,7 +93,7 @@ def copy_manifest(source, folder) -> None:
 def start_agent(reader: GuideReader, hospital: str, address: str) -> None:
     """Follow "As a process", with a short training."""
     replacements = {"north": hospital, "merge.example.org:8443": address, "\n[tls]": "training = {epochs = 3}\n[tls]"}
-    steps = section(page("docs/agent-without-kubernetes.md", replacements), "As a process")
+    steps = section(page("docs/operate-the-agent.md", replacements), "As a process")
     assert [*reader.follow(steps)] == []
 
 
@@ -103,14 +103,14 @@ def test_sample_may_differ_in_figures_but_not_in_wording():
 
 
 def test_demo_prints_the_samples_of_the_quickstart(clone):
-    before_release, _ = page("docs/quickstart.md").split(VERIFY_STEP)
+    before_release, _ = page("docs/try-the-demo.md").split(VERIFY_STEP)
     samples = "".join(text for language, text in blocks(before_release) if language == "text")
     assert samples
     assert outdated_lines(samples, (clone / "demo.log").read_text()) == []
 
 
 def test_quickstart_predicts_with_the_demos_release(clone):
-    _, guide = page("docs/quickstart.md").split(VERIFY_STEP)
+    _, guide = page("docs/try-the-demo.md").split(VERIFY_STEP)
     guide = re.sub(r"(?m)  +(calibrated|unknown|0\.998)$", "", guide)  # another processor's model may lack that column
     assert_samples_are_printed(guide, GuideReader(clone))
 
@@ -124,7 +124,7 @@ def test_simulation_prints_its_samples(clone, reader):
         "--size": TINY,
         "Refused images          1 of 80   0 of 80   0 of 80   0 of 80\n": "",  # the tiny network gets no detector
     }
-    assert_samples_are_printed(page("docs/simulation.md", replacements), reader)
+    assert_samples_are_printed(page("docs/simulate-your-images.md", replacements), reader)
 
 
 def test_reduced_recipe_for_the_public_data_set_ends_with_a_verdict(reader):
@@ -135,7 +135,7 @@ def test_reduced_recipe_for_the_public_data_set_ends_with_a_verdict(reader):
     rows = re.sub(r",test,\w+,", ",test,,", manifest.read_text()).splitlines()
     surplus = [row for row in rows if ",vascular,train," in row][6:]
     manifest.write_text("\n".join(row for row in rows if row not in surplus))
-    guide = section(page("docs/simulation.md"), "Public data sets")
+    guide = section(page("docs/simulate-your-images.md"), "Public data sets")
     (command,) = re.findall(r"(?m)^datavector simulate .+", guide)
     (reduced_recipe,) = re.findall(r"`(--rows .+?)`", guide)
 
@@ -156,7 +156,7 @@ def test_reduced_recipe_for_the_public_data_set_ends_with_a_verdict(reader):
 def test_data_check_prints_its_samples(clone, reader):
     copy_manifest(clone / "demo-out/sites/north/manifest.csv", reader.folder)
     shutil.copy(clone / "demo-out/classes.txt", reader.folder)
-    text = page("docs/data.md")
+    text = page("docs/prepare-the-data.md")
     guide = section(text, "Checking the data") + section(text, "Compare the hospitals' data")
     assert_samples_are_printed(guide, reader)
 
@@ -216,7 +216,7 @@ def test_standalone_aggregator_and_two_agents_reach_the_final_model(clone, reade
         shutil.copy(image, folder)
     port = free_port()
     replacements = {"--name lesions": f"--name lesions {TINY} 56", ":8443": f":{port}"}
-    setup, waiting = page("docs/standalone.md", replacements).split("\n## Wait for the final model\n")
+    setup, waiting = page("docs/run-a-study.md", replacements).split("\n## Wait for the final model\n")
 
     assert [*reader.follow(setup)] == []
     for hospital in ("north", "south"):
@@ -251,7 +251,7 @@ def test_hospital_evaluates_a_release_and_serves_its_personalised_model_until_a_
         "127.0.0.1:8000": server,
         "> serve.log": f"--listen {server} --metrics-port {metrics_port} > serve.log",
     }
-    assert_samples_are_printed(section(page("docs/serve-in-the-hospital.md", replacements), "As a process"), reader)
+    assert_samples_are_printed(section(page("docs/personalised-model.md", replacements), "As a process"), reader)
 
     predict = f"curl --silent --data-binary @image.jpg http://{server}/api/v1/predict"
     reader.type(f"for _ in $(seq 20); do {predict}; done")  # the counts move in steps of 20

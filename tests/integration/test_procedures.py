@@ -73,7 +73,7 @@ def test_withdrawal_guide_revokes_the_model_and_replaces_the_own_one(consortium)
     del rows[7]  # the patient who demands erasure
     (north / "manifest.csv").write_text("".join(["file,patient,label\n", *rows]))
     changes = {"data": {"path": "manifest.csv"}, "evaluation": NO_EVALUATION}
-    guide = for_a_process("docs/consent.md") + for_a_process("docs/withdrawal.md")
+    guide = for_a_process("docs/consent-and-withdrawal.md") + for_a_process("docs/consent-and-withdrawal.md")
     guide = re.sub(r", (demo|north)-[0-9a-f]{10}", "", guide)
     guide = re.sub(r"demo-(?=[0-9a-f]{10})", "trial-", guide)
     reader = GuideReader(north)
@@ -143,7 +143,7 @@ def test_agent_restored_from_the_documented_archive_keeps_its_records(consortium
     entries = state.ledger.entries()
     owner = f"-o {os.getuid()} -g {os.getgid()}"
     replacements = {"sudo ": "", "/srv/datavector/state": str(state.root), "-o 10001 -g 10001": owner}
-    docker = section(page("docs/hospital.md", replacements), "With Docker")
+    docker = section(page("docs/operate-the-agent.md", replacements), "With Docker")
     assert not state.releases.exists(), "the backup must succeed although a file is absent"
 
     assert "ledger.jsonl" in type_all(section(docker, "Back up"), consortium.folder)
@@ -158,5 +158,5 @@ def test_agent_restored_from_the_documented_archive_keeps_its_records(consortium
 
 
 def test_documented_archives_have_all_backup_files():
-    lists = re.findall(r"--ignore-failed-read \\\n(.+) >", page("docs/hospital.md"))
+    lists = re.findall(r"--ignore-failed-read \\\n(.+) >", page("docs/operate-the-agent.md"))
     assert [tuple(names.split()) for names in lists] == [BACKUP_FILES] * 2

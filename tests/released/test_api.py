@@ -1,4 +1,4 @@
-"""The public Python API of docs/python.md. A later version may add names and optional parameters, but remove none."""
+"""The public Python API of docs/python-api.md. A later version may add names and optional parameters, but remove none."""
 
 from __future__ import annotations
 

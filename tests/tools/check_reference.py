@@ -150,7 +150,7 @@ def tables_by_page() -> dict[str, dict[str, str]]:
     }
     return {
         "reference.md": tables,
-        "resources.md": {plural: format_resource(crd) for plural, crd in definitions().items()},
+        "custom-resources.md": {plural: format_resource(crd) for plural, crd in definitions().items()},
     }
 
 

@@ -1,4 +1,4 @@
-"""The rows of docs/resources.md, from the schemas of the CRDs."""
+"""The rows of docs/custom-resources.md, from the schemas of the CRDs."""
 
 from __future__ import annotations
 

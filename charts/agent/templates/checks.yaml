@@ -33,7 +33,7 @@
 {{- if and .serving.enabled (not (or .serving.token .serving.open)) }}{{ fail (printf "the inference server needs a token: run `kubectl -n %s create secret generic NAME --from-literal=token=$(openssl rand -hex 32)`, and set serving.token=NAME. To answer without one, set serving.open=true" $.Release.Namespace) }}{{ end -}}
 {{- $pacs := .serving.pacs -}}
 {{- if and $pacs.enabled (not .serving.enabled) }}{{ fail "serving.pacs.enabled needs the server: set serving.enabled too" }}{{ end -}}
-{{- if and $pacs.enabled (not (and $pacs.senders $pacs.results.aeTitle (regexMatch ".:[0-9]+$" $pacs.results.address))) }}{{ fail "serving.pacs needs senders, results.aeTitle and results.address (host:port): see docs/serve-in-the-hospital.md" }}{{ end -}}
+{{- if and $pacs.enabled (not (and $pacs.senders $pacs.results.aeTitle (regexMatch ".:[0-9]+$" $pacs.results.address))) }}{{ fail "serving.pacs needs senders, results.aeTitle and results.address (host:port): see docs/personalised-model.md#serve-in-the-hospital" }}{{ end -}}
 {{- if .serving.enabled -}}
 {{- if has "ReadWriteOncePod" .state.accessModes }}{{ fail "the agent and its server share the state volume: set state.accessModes to ReadWriteOnce" }}{{ end -}}
 {{- $runsJobs := or (eq .mode "job") (and (eq .mode "cronjob") (not .cronjob.suspend)) -}}

@@ -227,7 +227,7 @@ class ModelPool:
 
     @property
     def live(self) -> bool:
-        """False if only a restart can make the server work again; see docs/inference.md#faults."""
+        """False if only a restart can make the server work again; see docs/serving.md#faults."""
         if self.has_gpu_failed_at_load and not self.served:  # a restart would also end a model that still works
             return False
         return not (self.is_detached or any(served.model.runtime.is_broken for served in self.served.values()))

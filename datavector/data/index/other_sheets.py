@@ -41,7 +41,7 @@ def reject_unread_sheets(path: Path, sheets: Iterable[Sheet], telltales: Telltal
             raise DataError(
                 f"{path}: the {'hidden ' * sheet.is_hidden}sheet {sheet.name!r} {content}, but only one sheet is read",
                 remedy="move its rows into the manifest's sheet (for a list of objectors, see \"A separate list "
-                f'of opt-outs" in docs/consent.md); if the sheet is irrelevant, {IGNORE_SHEET}',
+                f'of opt-outs" in docs/consent-and-withdrawal.md); if the sheet is irrelevant, {IGNORE_SHEET}',
             )
 
 

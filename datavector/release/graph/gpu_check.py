@@ -79,5 +79,5 @@ def require_parity(parity: Parity) -> None:
         raise ReleaseError(
             f"its results differ from the CPU's by {parity.max_abs_difference:.2g}, "
             f"and rounding explains {parity.allowed:.2g}",
-            remedy="try another driver or GPU; see docs/inference.md#gpu",
+            remedy="try another driver or GPU; see docs/serving.md#gpu",
         )

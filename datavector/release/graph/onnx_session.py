@@ -40,12 +40,12 @@ CUDA_OPTIONS = {"use_tf32": "0"}
 
 INSTALL_REMEDY = (
     f"install NVIDIA's driver 580 or newer, and the CUDA libraries: {install_remedy('gpu')} "
-    "(not beside a CUDA 12 build of torch), or use the image datavector-aggregator-gpu; see docs/inference.md#gpu"
+    "(not beside a CUDA 12 build of torch), or use the image datavector-aggregator-gpu; see docs/serving.md#gpu"
 )
 PACKAGE_REMEDY = (
     "run `pip uninstall onnxruntime onnxruntime-gpu`, as they share files, then install only onnxruntime-gpu"
 )
-DEVICE_REMEDY = "check the driver and the GPU's free memory with `nvidia-smi`; see docs/inference.md#gpu"
+DEVICE_REMEDY = "check the driver and the GPU's free memory with `nvidia-smi`; see docs/serving.md#gpu"
 
 Provider = str | tuple[str, dict[str, str]]
 """An execution provider's name, alone or with its options."""

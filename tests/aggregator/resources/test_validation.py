@@ -34,7 +34,7 @@ def test_minimal_policy_needs_only_base_model(tmp_path):
 
 
 def test_documented_example_policy_is_valid(tmp_path):
-    text = (Path(__file__).parents[3] / "docs" / "aggregator.md").read_text()
+    text = (Path(__file__).parents[3] / "docs" / "coordinate-hospitals.md").read_text()
     (example,) = read(tmp_path, text.split("```yaml\n")[1].split("```")[0])
     example.spec.method.check()
 

@@ -1,4 +1,4 @@
-"""The public API of `import datavector`, and the examples in docs/python.md."""
+"""The public API of `import datavector`, and the examples in docs/python-api.md."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def test_every_public_name_is_listed_and_documented():
     assert dir(datavector) == sorted(datavector.__all__)
     for name in datavector.__all__:
         assert getattr(datavector, name)
-        assert name in page("docs/python.md")
+        assert name in page("docs/python-api.md")
     assert datavector.__version__ == metadata.version("datavector")
     assert not hasattr(datavector, "simulator")
 
@@ -59,7 +59,7 @@ def test_examples_in_python_api_docs_run(tmp_path: Path, monkeypatch: pytest.Mon
     Image.open("test/melanoma/00.png").save("image.jpg")
     for name in ("base", "north", "south"):
         torch.save(torch.nn.Linear(8, 3).state_dict(), f"{name}.pth")
-    text = page("docs/python.md", {"generations=0)": "generations=0, size=42, epochs=1)"})
+    text = page("docs/python-api.md", {"generations=0)": "generations=0, size=42, epochs=1)"})
 
     variables: dict[str, object] = {}
     for language, example in blocks(text):

@@ -146,7 +146,7 @@ spec:
                     default: 3600
                   minIntervalSeconds:
                     description: Minimum time from the start of an update until new data begin the next. If it is
-                      set, running agents look for new images by themselves. See docs/consortium.md#new-images.
+                      set, running agents look for new images by themselves. See docs/coordinate-hospitals.md#new-images.
                     type: number
                     minimum: 0
                     maximum: 315360000
@@ -182,7 +182,7 @@ spec:
                     maximum: 315360000
               gate:
                 description: Release gate that a Ready version must pass before it is served. Some checks apply
-                  even without a gate. See docs/aggregator.md#release-gate.
+                  even without a gate. See docs/coordinate-hospitals.md#release-gate.
                 type: object
                 properties:
                   demands:
@@ -201,7 +201,7 @@ spec:
                           type: string
                           minLength: 1
                         measure:
-                          description: The metric to check. See docs/aggregator.md#release-gate.
+                          description: The metric to check. See docs/coordinate-hospitals.md#release-gate.
                           type: string
                           enum:
                           - sensitivity
