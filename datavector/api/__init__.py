@@ -1,1 +1,1 @@
-"""The functions of the public Python API that `datavector` exports and that no command needs. See docs/python-api.md."""
+"""The functions of the public Python API (docs/python-api.md) that no command needs."""

@@ -1,4 +1,4 @@
-"""The public Python API of docs/python-api.md. A later version may add names and optional parameters, but remove none."""
+"""The public Python API of docs/python-api.md. Names and optional parameters may be added, but none removed."""
 
 from __future__ import annotations
 

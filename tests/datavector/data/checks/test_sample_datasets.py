@@ -1,4 +1,4 @@
-"""Run the dataset check on realistic hospital folders and manifests; docs/prepare-the-data.md describes the expected results.
+"""Run the dataset check on realistic hospital folders and manifests; docs/prepare-the-data.md has the rules.
 
 A script outside the repository generates the datasets, and the tests are skipped without it. Set CASES_PYTHON to an
 interpreter that has the script's dependencies.
