@@ -257,6 +257,10 @@ class Participant:
         if isinstance(phase, Participating):
             self.agent.status.update("cohort", AWAITING_COHORT if poll.awaits_cohort else "")
             phase.watch.observe(poll.next_update)
+            is_restored = poll.account is not None and poll.account.restored != phase.inputs.policy.account.restored
+            if is_restored and not self.agent.settings.offline_dir:  # an offline agent starts anew for each trip
+                logger.info("the aggregator was restored from a backup, which may lack this hospital's vector")
+                self.start_over()
         # No retraining is requested, so delete the files of earlier ones: they may hold a model that has since been
         # revoked.
         if poll.retraining is None:

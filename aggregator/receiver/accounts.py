@@ -15,6 +15,7 @@ from datetime import UTC, datetime
 from aggregator.receiver.resource_view import MAX_VECTORS_PER_WITHDRAWAL, ResourceView
 from aggregator.resources.common import utc_now
 from aggregator.store.files import Store
+from aggregator.store.restore_hold import last_restore_ns
 from aggregator.store.result_withdrawals import ResultWithdrawals
 from aggregator.store.scheduled_withdrawals import ScheduledWithdrawal, read_scheduled
 from datavector.errors import DiskFull, ProtocolError, QuotaExceeded
@@ -71,6 +72,7 @@ class Accounts:
             vectors=(_sent_vector(*vector) for vector in sorted(in_force)),
             results=self._results(hospital),
             base_digests=base_digests,
+            restored=last_restore_ns(self._store),
         )
 
     def _requests(self, hospital: str) -> list[ScheduledWithdrawal]:

@@ -84,6 +84,14 @@ def mark_hospitals(store: Store) -> None:
     (store.root / RESTORED_MARKER).unlink()
 
 
+def last_restore_ns(store: Store) -> int:
+    """Return the Unix time of the last restore in nanoseconds, or 0."""
+    try:
+        return (store.root / LAST_RESTORE_FILE).stat().st_mtime_ns
+    except FileNotFoundError:
+        return 0
+
+
 def predates_restore(store: Store, sent_before: bool, written_at: int | None) -> bool:
     """Whether a vector that the store lacks may have arrived once before a restore.
 
@@ -91,11 +99,8 @@ def predates_restore(store: Store, sent_before: bool, written_at: int | None) ->
         sent_before: What its announcement says.
         written_at: The Unix time of its offline bundle, which may be delivered twice, or None for a live call.
     """
-    try:
-        restored_at = (store.root / LAST_RESTORE_FILE).stat().st_mtime
-    except FileNotFoundError:
-        return False
-    return sent_before or (written_at is not None and written_at <= restored_at)
+    restored_at = last_restore_ns(store) / 1e9
+    return bool(restored_at) and (sent_before or (written_at is not None and written_at <= restored_at))
 
 
 def record_replay(store: Store, hospital: str, answered: Set[str], needed: Set[str], written_at: int | None) -> None:

@@ -239,16 +239,18 @@ class Erasure(_message.Message):
     def __init__(self, name: _Optional[str] = ..., requested: _Optional[int] = ..., deadline: _Optional[int] = ..., base_digests: _Optional[_Iterable[str]] = ..., vectors: _Optional[_Iterable[_Union[SentVector, _Mapping]]] = ..., results: _Optional[_Iterable[str]] = ..., withdrawn: _Optional[int] = ..., revoked_versions: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Account(_message.Message):
-    __slots__ = ("erasures", "vectors", "results", "base_digests")
+    __slots__ = ("erasures", "vectors", "results", "base_digests", "restored")
     ERASURES_FIELD_NUMBER: _ClassVar[int]
     VECTORS_FIELD_NUMBER: _ClassVar[int]
     RESULTS_FIELD_NUMBER: _ClassVar[int]
     BASE_DIGESTS_FIELD_NUMBER: _ClassVar[int]
+    RESTORED_FIELD_NUMBER: _ClassVar[int]
     erasures: _containers.RepeatedCompositeFieldContainer[Erasure]
     vectors: _containers.RepeatedCompositeFieldContainer[SentVector]
     results: _containers.RepeatedCompositeFieldContainer[SentResults]
     base_digests: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, erasures: _Optional[_Iterable[_Union[Erasure, _Mapping]]] = ..., vectors: _Optional[_Iterable[_Union[SentVector, _Mapping]]] = ..., results: _Optional[_Iterable[_Union[SentResults, _Mapping]]] = ..., base_digests: _Optional[_Iterable[str]] = ...) -> None: ...
+    restored: int
+    def __init__(self, erasures: _Optional[_Iterable[_Union[Erasure, _Mapping]]] = ..., vectors: _Optional[_Iterable[_Union[SentVector, _Mapping]]] = ..., results: _Optional[_Iterable[_Union[SentResults, _Mapping]]] = ..., base_digests: _Optional[_Iterable[str]] = ..., restored: _Optional[int] = ...) -> None: ...
 
 class SentResults(_message.Message):
     __slots__ = ("base_digest", "version")
