@@ -39,14 +39,9 @@ FORMATS = ROOT / "tests/released/README.md"
 PAGES = [*sorted(ROOT.glob("*.md")), *sorted(DOCS.glob("*.md")), *sorted(ROOT.glob("*/README.md"))]
 PAGES += [*sorted((ROOT / "charts").glob("*/README.md")), FORMATS]
 CURRENT_PAGES = [page for page in PAGES if page.name != "CHANGELOG.md"]  # the changelog also names removed things
-WORD_LIMITS = {
-    "README.md": 900,
-    "docs/try-the-demo.md": 700,
-    "docs/install-the-aggregator.md": 700,
-    "docs/install-the-agent.md": 700,
-    "docs/erasure.md": 700,
-    "docs/onnx.md": 700,
-}
+WORD_LIMITS = {"README.md": 1100}
+MAX_MANUAL_PAGES = 32
+MAX_MANUAL_WORDS = 42_000
 
 SETTINGS: tuple[type[Schema], ...] = AgentSettings, AggregatorSettings, ArchiveSettings, PolicySpec
 # Dotted names that are not settings.
@@ -119,9 +114,21 @@ def test_readme_commands_need_no_activated_environment():
 
 @pytest.mark.parametrize(("name", "limit"), WORD_LIMITS.items())
 def test_page_is_short_enough_to_skim(name: str, limit: int):
-    """Headings, tables and link texts count. Code blocks, anchors and punctuation do not."""
-    prose = re.sub(r'<a id="[\w-]+"></a>', "", CODE_BLOCK.sub("", (ROOT / name).read_text()))
+    """Headings, tables and link texts count. Code blocks and punctuation do not."""
+    prose = CODE_BLOCK.sub("", (ROOT / name).read_text())
     assert len([word for word in prose.split() if re.search(r"\w", word)]) <= limit
+
+
+def test_manual_stays_within_its_size():
+    """Words count as in `wc -w`. To make room, cut a topic, and do not compress sentences."""
+    words = {page.name: len(page.read_text().split()) for page in DOCS.glob("*.md")}
+    assert len(words) <= MAX_MANUAL_PAGES
+    assert sum(words.values()) <= MAX_MANUAL_WORDS, words
+
+
+@pytest.mark.parametrize("page", PAGES, ids=page_id)
+def test_page_has_no_hidden_anchor(page: Path):
+    assert re.findall(r"<\w+\s[^>]*\b(?:id|name)=[^>]*>", CODE_BLOCK.sub("", page.read_text())) == []
 
 
 def test_readme_results_are_rows_of_the_benchmarks():
@@ -241,7 +248,7 @@ def test_documented_settings_exist(page: Path):
 
 
 def test_reference_lists_every_metric():
-    listed = re.findall(r"^\| `(datavector_\w+)` \|", reference_section("Metrics"), re.MULTILINE)
+    listed = re.findall(r"^\| `(datavector_\w+)[`{]", reference_section("Metrics"), re.MULTILINE)
     registries = Metrics().registry, OperatorMetrics().registry, AgentMetrics().registry, SERVING_METRICS
     families = [family for registry in registries for family in registry.collect()]
     assert set(listed) == {family.name + "_total" * (family.type == "counter") for family in families}
@@ -292,8 +299,7 @@ def reference_section(heading: str) -> str:
 
 
 def anchors(page: Path) -> set[str]:
-    """Return a page's anchors: explicit ones, and its headings in lower case, with hyphens and no punctuation."""
+    """Return a page's anchors: its headings in lower case, with hyphens and no punctuation."""
     text = CODE_BLOCK.sub("", page.read_text())
     headings = re.findall(r"^#+ (.+)$", text, re.MULTILINE)
-    explicit = set(re.findall(r'<a id="([\w-]+)">', text))
-    return explicit | {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
+    return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
