@@ -82,8 +82,8 @@ class Data(Section):
     consent: TextMap = Field(
         default_factory=dict,
         description="The manifest's columns for consent, with the values that mean yes, such as {consent: 'yes'}. Any "
-        "other answer excludes all of that patient's images: see docs/consent-and-withdrawal.md#consent-in-the-manifest. "
-        "Helm's --set-json replaces the table, so use --set-string.",
+        "other answer excludes all of that patient's images. Helm's --set-json replaces the table, so use "
+        "--set-string. See docs/consent-and-withdrawal.md#consent-in-the-manifest.",
     )
     select: TextMap = Field(
         default_factory=dict,
@@ -125,8 +125,7 @@ class Data(Section):
         ge=0,
         lt=1,
         description="Fraction of the patients held out from all training to evaluate releases, unless the data define "
-        "splits. A class that would have fewer than 5 test patients keeps all for training. A large "
-        "hospital holds out only what the report needs.",
+        "splits. See docs/prepare-the-data.md#splits.",
     )
     max_corrupt: float = Field(
         default=0.05, ge=0, le=1, description="Fraction of unreadable images above which the agent stops."
@@ -211,8 +210,8 @@ class PrivacySettings(Section):
     max_update_norm_ratio: float = Field(
         default=10,
         gt=0,
-        description="Maximum distance of a merged model from the base model, less its noise, as a multiple of that of "
-        "this hospital's own model. Honest models stay below it, unless this hospital learnt far less than others.",
+        description="The agent declines a merged model that is this many times as far from the base model as its own "
+        "model. Noise does not count. Honest models stay below it, unless this hospital learnt far less than others.",
     )
     min_noise: float | None = Field(
         default=None,
@@ -239,7 +238,7 @@ class AgentSettings(Section):
         default=None,
         pattern=r"^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$",
         description="This hospital's name, in lower-case letters, digits and hyphens; by default the certificate's. "
-        "Another hospital's certificate is refused before anything is sent.",
+        "Another hospital's certificate is rejected before anything is sent.",
     )
     aggregator: str = Field(
         pattern=rf"^({_DNS_LABEL}(\.{_DNS_LABEL})*\.?|\[[0-9a-fA-F:.]+\]):({_PORT})$",
@@ -252,7 +251,7 @@ class AgentSettings(Section):
     )
     state: Path = Field(
         default=Path("datavector-state"),
-        description="The agent's persistent state folder. A folder that contains other files is refused.",
+        description="The agent's persistent state folder. A folder that contains other files is rejected.",
     )
     policy: str | None = Field(
         default=None,
@@ -325,5 +324,9 @@ class AgentSettings(Section):
         """Return the section `data`, or raise UsageError if it is missing, or if a setting is unknown."""
         self.require_known()
         if self.data is None:
-            raise UsageError("no images are named", remedy="give their folder or manifest, or set data.path")
+            raise UsageError(
+                "no images are named",
+                remedy="name the agent's settings with --config, or set data.path; `check` and `evaluate` also take a "
+                "folder or manifest",
+            )
         return self.data

@@ -1,4 +1,4 @@
-"""The DataVector resource: one hospital's weight delta from fine-tuning, and the consent to use it.
+"""The DataVector resource: one hospital's weight delta from fine-tuning, and whether it is withdrawn.
 
 Tests: tests/aggregator/resources/test_validation.py, tests/aggregator/resources/test_crds.py.
 """
@@ -72,7 +72,7 @@ class VectorStatus(FrozenModel):
     stored_at: datetime | None = Field(
         default=None, description="When the file was stored with the expected size, which makes the vector mergeable."
     )
-    withdrawn_at: datetime | None = Field(default=None, description="When consent was withdrawn.")
+    withdrawn_at: datetime | None = Field(default=None, description="When the vector was withdrawn.")
     erased_at: datetime | None = Field(default=None, description="When the file was deleted from the store.")
     merged_in: tuple[str, ...] | None = Field(default=None, description="Ready versions that contain the vector.")
     conditions: tuple[Condition, ...] = Field(
@@ -83,7 +83,7 @@ class VectorStatus(FrozenModel):
 
 
 class DataVector(Resource):
-    """One hospital's weight delta from fine-tuning, and the consent to use it."""
+    """One hospital's weight delta from fine-tuning, and whether it is withdrawn."""
 
     kind_name: ClassVar[str] = "DataVector"
     plural: ClassVar[str] = "datavectors"

@@ -20,8 +20,7 @@ class TrainSettings(Section):
     epochs: int = Field(
         default=0,
         ge=0,
-        description="Passes over the training images. 0 uses the base model's default, with extra passes if the "
-        "dataset is too small to reach the base model's minimum number of steps.",
+        description="Passes over the training images. 0 follows the base model's recipe.",
     )
     batch_size: int = Field(
         default=DEFAULT_BATCH_SIZE,
@@ -32,8 +31,8 @@ class TrainSettings(Section):
         default=0,
         ge=0,
         le=MAX_LEARNING_RATE,
-        description="Peak learning rate of AdamW. 0 uses the base model's default. Values above 0.001 are rejected, "
-        "because the vectors would no longer merge well. The base model may cap the rate at a lower limit.",
+        description="Peak learning rate of AdamW. 0 follows the base model's recipe. At most 0.001, or the recipe's "
+        "lower limit: a higher rate gives vectors that merge badly.",
     )
     weight_decay: float = Field(
         default=0.01, ge=0, description="Weight decay of AdamW. Not applied to biases and normalization layers."

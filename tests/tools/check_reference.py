@@ -34,16 +34,21 @@ Row = Sequence[str]
 
 DOCS = Path(__file__).parents[2] / "docs"
 GENERATED_PART = re.compile(r"(<!-- make reference: ([a-z ]+) -->\n).*?(<!-- end -->\n)", re.DOTALL)
-UNLISTED_STATUS_FIELDS = "`head.", "`evaluation."  # by prefix; the page refers to `kubectl explain` for them
+# The details and bookkeeping in what programs write. The page refers to `kubectl explain` for them.
+UNLISTED_FIELDS = re.compile(
+    r"(artifact|evaluation|inputs\[\]|method|training)\..+"
+    r"|update\.(baseModelRef|choices.*|enoughAt|missedCollection|pendingVersion)"
+    r"|body|inputsHash|keepingImages|observedGeneration|replaced|topUpHospitals"
+)
 
 
 def command_rows(command: Any, name: str = "") -> Iterator[Row]:
-    """Yield the usage and summary of a Typer command and its subcommands. Hidden aliases are left out."""
+    """Yield the usage and summary of a Typer command and its subcommands. `--help` has the further sentences."""
     subcommands = getattr(command, "commands", {})
     if name and (command.params or not subcommands):
         parameters = [parameter for parameter in command.params if not parameter.hidden]
         arguments = [format_argument(argument) for argument in parameters if argument.param_type_name == "argument"]
-        summary = command.help.partition("\n\n")[0].replace("\n", " ")
+        summary = re.split(r"(?<=\.)\s", command.help)[0].replace("\n", " ")
         yield f"`{' '.join([name, *arguments])}`", summary
     for subname, subcommand in sorted(subcommands.items()):
         if not subcommand.hidden:
@@ -96,14 +101,14 @@ def method_rows() -> Iterator[Row]:
 
 
 def metric_rows() -> Iterator[Row]:
-    """Yield the name, type, labels and help text of every metric, by name."""
+    """Yield the name with its labels, the type and the help text of every metric, by name."""
     registries = ReceiverMetrics().registry, OperatorMetrics().registry, AgentMetrics().registry, SERVING_METRICS
     rows = {}
     for registry in registries:
         for family in registry.collect():
             name = f"{family.name}_total" if family.type == "counter" else family.name
-            labels = ", ".join(f"`{label}`" for label in label_names(registry, family.name))
-            rows[name] = f"`{name}`", family.type, labels, family.documentation
+            labels = ",".join(label_names(registry, family.name))
+            rows[name] = f"`{name}{{{labels}}}`" if labels else f"`{name}`", family.type, family.documentation
     for name in sorted(rows):
         yield rows[name]
 
@@ -124,16 +129,21 @@ def format_table(headings: Row, rows: Iterable[Row]) -> str:
 
 
 def format_resource(crd: Json) -> str:
-    """Return the tables of a CRD's spec and status."""
+    """Return the tables of a CRD's spec and status. People write a policy's spec, so it has every detail."""
     kind = crd["spec"]["names"]["kind"]
     (version,) = crd["spec"]["versions"]
     parts = version["schema"]["openAPIV3Schema"]["properties"]
-    spec = format_table(("Field", "Type", "Default", "Description"), field_rows(parts["spec"]))
-    status_rows = [row for row in field_rows(parts["status"]) if not row.name.startswith(UNLISTED_STATUS_FIELDS)]
-    status = format_table(
-        ("Field", "Type", "Description"), [(row.name, row.type, row.description) for row in status_rows]
-    )
-    return f"### {kind} spec\n\n{spec}\n### {kind} status\n\n{status}"
+    if kind == "MergePolicy":
+        spec = format_table(("Field", "Type", "Default", "Description"), field_rows(parts["spec"]))
+    else:
+        spec = format_summary(parts["spec"])
+    return f"### {kind} spec\n\n{spec}\n### {kind} status\n\n{format_summary(parts['status'])}"
+
+
+def format_summary(schema: Json) -> str:
+    """Return a table of the fields that a program writes."""
+    listed = [row for row in field_rows(schema) if not UNLISTED_FIELDS.fullmatch(row.name.strip("`"))]
+    return format_table(("Field", "Description"), [(row.name, row.description) for row in listed])
 
 
 def tables_by_page() -> dict[str, dict[str, str]]:
@@ -146,7 +156,7 @@ def tables_by_page() -> dict[str, dict[str, str]]:
         "aggregator settings": format_table(setting_headings, setting_rows(AggregatorSettings)),
         "listener settings": format_table(setting_headings, setting_rows(ArchiveSettings)),
         "merge methods": format_table(("Method", "Parameters", "Cohorts", "Description"), method_rows()),
-        "metrics": format_table(("Metric", "Type", "Labels", "Description"), metric_rows()),
+        "metrics": format_table(("Metric", "Type", "Description"), metric_rows()),
     }
     return {
         "reference.md": tables,
