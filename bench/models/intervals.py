@@ -1,6 +1,6 @@
 """How often the 95% intervals of the AUROC within hospitals contain the true value.
 
-    python -m bench.models.intervals DATA/skin-sites --recipe 126px-12-epochs-200-steps
+    python -m bench.models.intervals DATA/skin-sites --recipe 126px-12-epochs
 
 The recorded test probabilities of bench/results/ are the population, and test sets of the same size are drawn from it.
 The recorded models take turns. A release's figure is computed from noisy histograms, as hospitals

@@ -1,6 +1,6 @@
 """Personalised models from recorded probabilities: those of the final model, and of each hospital's own model.
 
-    python -m bench.models.recorded_personalised DATA/skin-sites --recipe 126px-12-epochs-200-steps
+    python -m bench.models.recorded_personalised DATA/skin-sites --recipe 126px-12-epochs
     python -m bench.models.recorded_personalised DATA/skin-sites --add out/skin-sites
 
 `--add` records the own models of a simulation with the row `merged`. Probabilities tell nothing of the detectors, so

@@ -1,6 +1,6 @@
 """What do noise on the scores, or wider bins, do for the privacy of evaluation results, and at what cost?
 
-    python -m bench.privacy.histograms DATA/knee --recipe 70px-12-epochs-200-steps
+    python -m bench.privacy.histograms DATA/knee --recipe 70px-12-epochs
 
 The attacker knows a patient's label and scores, and so the cells in which the hospital would count the patient. The
 attack is the likelihood ratio of these cells' counts, with the histograms smoothed as suits the attacker best. A

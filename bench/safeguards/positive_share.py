@@ -64,7 +64,7 @@ def measure(recording: Recording, draws: int) -> dict[str, list[str]]:
 def main() -> None:
     parser = create_parser(__doc__)
     parser.add_argument("data", type=Path, help="a data set's folder")
-    parser.add_argument("--recipe", default="126px-12-epochs-200-steps")
+    parser.add_argument("--recipe", default="126px-12-epochs")
     parser.add_argument("--draws", type=int, default=10_000)
     arguments = parser.parse_args()
     rows = measure(Recording.load(arguments.data, arguments.recipe), arguments.draws)

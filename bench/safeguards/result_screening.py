@@ -87,7 +87,7 @@ def measure(recording: Recording, draws: int) -> list[str]:
 def main() -> None:
     parser = create_parser(__doc__)
     parser.add_argument("data", type=Path, nargs="+", help="data sets' folders")
-    parser.add_argument("--recipe", default="126px-12-epochs-200-steps")
+    parser.add_argument("--recipe", default="126px-12-epochs")
     parser.add_argument("--draws", type=int, default=100)
     arguments = parser.parse_args()
     rows = {data.name: measure(Recording.load(data, arguments.recipe), arguments.draws) for data in arguments.data}

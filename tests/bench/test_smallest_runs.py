@@ -19,7 +19,7 @@ from tests.files.graph_cache import write_graph_cached
 from tests.files.lesions import synthesise
 
 SIMULATED = "{data}/referenced {data}/referenced/out"
-RECORDED = "{data}/recorded/skin-sites --recipe 126px-12-epochs-200-steps-0.22.0"
+RECORDED = "{data}/recorded/skin-sites --recipe 126px-12-epochs-0.22.0"
 RANDOM_BASE = partial(create_and_warm_start, weights="random")
 TINY = {"architecture": "dinov2_small", "size": 42}
 # By benchmark: its arguments, the constants to reduce, and parts of its tables.
@@ -32,7 +32,7 @@ SMALLEST = {
         "Best combination",
     ),
     "models.case_training": ("cost 2", {}, "MiB"),
-    "chart": ("{data}/chart.svg {data}/recorded/knee --recipe 70px-12-epochs-200-steps", {}, "Merging: "),
+    "chart": ("{data}/chart.svg {data}/recorded/knee --recipe 70px-12-epochs", {}, "Merging: "),
     "speed.consent": ("--images 40", {}, "One objection"),
     "speed.cpu": ("", {"STEPS": 4}, "Ratio"),
     "speed.gpu": ("", {"NETWORKS": {"all": TINY}, "GPU_ONLY_NETWORKS": {}}, "images/s"),
