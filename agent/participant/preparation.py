@@ -91,7 +91,7 @@ def prepare(
     policy = checks.check_and_get("aggregator", find_policy)
     if policy is not None:
         follow_account(agent.state, agent.client.hospital, policy.account)
-        checks.check("consent", partial(preflight.check_consent, ledger, policy.base_digest))
+        checks.check("taking part", partial(preflight.check_consent, ledger, policy.base_digest))
     if policy is not None and checks.check("disk", partial(preflight.check_disk, settings, policy)):
         write_json(agent.state.policy, _storable_policy(policy))
         base = checks.check_and_get("base model", partial(preflight.check_base_model, settings, agent.client, policy))

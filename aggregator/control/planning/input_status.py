@@ -129,7 +129,7 @@ def mark_restored(vector: DataVector, now: datetime) -> DataVector:
 def _terminal_conditions(vector: DataVector) -> ConditionChanges:
     """Return the conditions that say why a withdrawn or deleted vector will never be merged again."""
     if not vector.has_consent:
-        withdrawn = not_ready_conditions("Withdrawn", "its consent was withdrawn", stalled=True)
+        withdrawn = not_ready_conditions("Withdrawn", "it was withdrawn", stalled=True)
         # Write an existing Erased condition again, to refresh its `observedGeneration`. The withdrawal has changed the
         # spec, and `kubectl wait` ignores conditions that are older than `metadata.generation`.
         return {**ERASED, **withdrawn} if vector.status.erased_at else withdrawn
