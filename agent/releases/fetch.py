@@ -47,7 +47,7 @@ def fetch_release(settings: AgentSettings, output: Path, verify: Verify, *, newe
         logger.critical("DO NOT SERVE %s, only evaluate it: %s is rejected, because %s", output, version, reason)
     if not register_release(agent.state, output):
         logger.warning(
-            "no agent works in %s, so a revocation will not be reported: fetch again regularly", settings.state
+            "a revocation will not be reported, as no agent uses these settings: fetch again regularly, or add --watch"
         )
 
 

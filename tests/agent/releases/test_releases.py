@@ -386,7 +386,7 @@ def test_report_that_is_rewritten_during_a_download_is_taken_quietly(
         fetch_release(settings_for(aggregator.address), output, partial(verify_download, ca=authority / "ca.crt"))
     assert (output / "model.sig").read_bytes() == (aggregator.store.release("small") / "model.sig").read_bytes()
     warnings = [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
-    assert [warning for warning in warnings if "no agent works in" not in warning] == []
+    assert [warning for warning in warnings if "no agent uses these" not in warning] == []
 
 
 def test_watch_keeps_its_release_if_the_update_is_not_signed(aggregator, poll_watch, authority, tmp_path):
