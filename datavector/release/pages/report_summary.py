@@ -120,7 +120,7 @@ def _evaluation_headline(release: ReleaseInfo, overall: Sequence[str]) -> Headli
     kind = "good" if is_external and is_sensitive and not (separation or baseline_warning or absent) else "warn"
     warnings = f"{baseline_warning}{absent_warning}"
     if counts := decisions.get(featured.label):
-        title = f"{'Of' if critical else 'Lowest sensitivity: of'} {counts.describe_patients(noun)}"
+        title = f"{'Of' if critical else 'Lowest sensitivity at its thresholds: of'} {counts.describe_patients(noun)}"
         lines = [_describe_others(release, counts), *overall]
     else:
         title = _format_title(featured, noun, is_worst=not critical)

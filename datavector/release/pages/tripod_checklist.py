@@ -118,8 +118,8 @@ def _items(release: ReleaseInfo) -> Iterator[tuple[str, str, str]]:
         f"{AurocKind.of(release).value} (DeLong, with half a patient added on each side), "
         "sensitivity and specificity (Wilson), "
         f"by {noun}, with 95 % confidence intervals. Thresholds were chosen on the same {noun}s. "
-        "Hospitals resized the images before inference, whereas the model's graph resizes those of clients, "
-        "so scores can differ",
+        "DataVector resizes image files as in this evaluation. The ONNX graph resizes tensors itself, "
+        "so their scores can differ slightly",
     )
     yield (
         "13",
@@ -177,12 +177,12 @@ def _format_sample_size(release: ReleaseInfo) -> str:
     """Describe how many patients each hospital had, trained on and evaluated."""
     descriptions = [
         f"{name} had {format_count(flow['total'], person_noun(release, name))} "
-        f"({flow['training']} used in training, {flow['counted']} evaluated)"
+        f"(at most {flow['training']} in training or early stopping, {flow['counted']} evaluated)"
         for name, metrics in release["evaluation"]["hospitals"].items()
         if (flow := metrics.get("patients"))
     ]
     text = "No sample size was calculated in advance"
-    return f"{text}. Rounded up, {format_list(descriptions, MAX_LISTED)}" if descriptions else text
+    return f"{text}. Rounded up for privacy, {format_list(descriptions, MAX_LISTED)}" if descriptions else text
 
 
 def _format_missing_data(release: ReleaseInfo) -> str:

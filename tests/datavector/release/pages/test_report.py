@@ -602,7 +602,8 @@ def test_model_card_has_headline_and_items_in_tripod_order(reference_only, evalu
 def test_model_card_states_excluded_patients_and_ood_detection(clinics):
     texts = {item["title"]: item["text"] for item in card_items(clinics)["items"]}
     assert texts["Intended use and users"].startswith("Not stated.")
-    assert "rosendahl had 430 patients (300 used in training, 128 evaluated)" in texts["Sample size"]
+    flow = "rosendahl had 430 patients (at most 300 in training or early stopping, 128 evaluated)"
+    assert flow in texts["Sample size"]
     assert texts["Missing data"].endswith("Held-out patients excluded for either reason, rounded up: rosendahl 2")
     assert texts["Out-of-distribution images"].startswith("The model does not detect them")
     texts_with_ood = {item["title"]: item["text"] for item in card_items(clinics | {"hasOodDetector": True})["items"]}
