@@ -205,8 +205,8 @@ def check_consent(ledger: Ledger, base_digest: str) -> str:
     ledger.require_consent(base_digest)
     generations = sorted({announcement.get("generation", 0) for announcement in ledger.announcements(base_digest)})
     if not generations:
-        return "granted"
-    return f"granted; vectors were sent of generation {', '.join(map(str, generations))}"
+        return "yes"
+    return f"yes; vectors were sent of generation {', '.join(map(str, generations))}"
 
 
 def check_datasheet(settings: AgentSettings) -> str:

@@ -463,7 +463,7 @@ class Connection:
         """Build the error for a rejected certificate. If the certificate has expired meanwhile, raise that instead."""
         report = read_credentials(self.files.certificate, self.files.key, self.files.ca).report
         return CertificateError(
-            f"the aggregator refuses this hospital's certificate ({reason}), which is valid from "
+            f"the aggregator rejects this hospital's certificate ({reason}), which is valid from "
             f"{format_utc_minute(report.not_before)} until {format_utc_minute(report.not_after)}",
             remedy="use one that the aggregator's own CA issued, and ask the aggregator's team whether it is valid, "
             f"and whether the clock there says {format_utc_minute(datetime.now(UTC))}, too",

@@ -76,7 +76,7 @@ def dial(address: str, proxy: str | None, *, timeout: float) -> socket.socket:
             if response.status == PROXY_AUTHENTICATION_REQUIRED and "Proxy-Authenticate" in response.headers:
                 raise _login_error(address, parts, ", ".join(response.headers.get_all("Proxy-Authenticate", [])))
             if response.status != OK:
-                raise _proxy_error(address, parts, f"refuses the way there ({response.status} {response.reason})")
+                raise _proxy_error(address, parts, f"rejects the connection ({response.status} {response.reason})")
     except (OSError, HTTPException) as error:
         connection.close()
         raise _proxy_error(address, parts, f"does not answer as one ({error})") from error
@@ -106,7 +106,7 @@ def _login_error(address: str, proxy: SplitResult, challenges: str) -> Unreachab
     # An item that begins with KEY=VALUE is a parameter of the preceding scheme.
     schemes = [word for word in first_words if "=" not in word]
     if "basic" in map(str.lower, schemes):
-        problem = f"{'refuses this' if proxy.username else 'wants a'} user and password"
+        problem = f"{'rejects this' if proxy.username else 'wants a'} user and password"
         remedy = "set https_proxy to http://user:password@host:port"
     else:
         problem = f"wants a login with {' or '.join(schemes)}, and gRPC can only do Basic"

@@ -51,7 +51,9 @@ class Metrics:
             "datavector_receiver_inbox", "Received vectors that have no DataVector object yet.", registry=self.registry
         )
         self.certificate_expiry = certificate_expiry_gauge(self.registry)
-        self.vectors = Gauge("datavector_vectors", "Vectors by consent.", ("consent",), registry=self.registry)
+        self.vectors = Gauge(
+            "datavector_vectors", "Vectors, by whether they are withdrawn.", ("consent",), registry=self.registry
+        )
         self.versions = Gauge("datavector_versions", "Model versions by phase.", ("phase",), registry=self.registry)
         self.last_seen = LastSeenGauge()
         self.registry.register(self.last_seen)

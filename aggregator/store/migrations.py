@@ -49,7 +49,7 @@ def migrate(store: Store) -> None:
     _migrate_guests(store.root)
     _delete_obsolete_files(store.root)
     store.mark_migrated()
-    logger.info("%s is migrated to the current format; an older DataVector now refuses it", store.root)
+    logger.info("%s is migrated to the current format; an older DataVector now rejects it", store.root)
 
 
 def _migrate_guests(root: Path) -> None:

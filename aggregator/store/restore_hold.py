@@ -64,7 +64,7 @@ def describe_hold(hospitals: Set[str]) -> str:
     return (
         f"after a restore, models are withheld until the withdrawals of these contributors have arrived: "
         f"{', '.join(sorted(hospitals))}. Their agents must connect; or the aggregator's team asks whether they still "
-        f"consent, and removes {UNCONFIRMED_FOLDER}/HOSPITAL from the store"
+        f"take part, and removes {UNCONFIRMED_FOLDER}/HOSPITAL from the store"
     )
 
 

@@ -50,7 +50,7 @@ EMPTY_FILE_CELL = Problem(
     "a column patient (see data.columns)",
 )
 UNKNOWN_OBJECTOR = Problem(
-    "consent is refused, but the patient cannot be found, and may have other images",
+    "a patient objects, but cannot be found, and may have other images",
     "name the patient in a column patient (see data.columns), or remove all of that patient's rows",
 )
 UNKNOWN_PATIENT = Problem(

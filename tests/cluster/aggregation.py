@@ -104,7 +104,7 @@ class Namespace:
 
 def assert_no_refused_write(log: str) -> None:
     """Fail if the API server has rejected or altered a write of a resource, even if the operator has recovered."""
-    refusal = re.search(r"the API server refuses \w+\.datavector\.dev .*", log)
+    refusal = re.search(r"the API server rejects \w+\.datavector\.dev .*", log)
     assert not refusal, refusal[0]
 
 

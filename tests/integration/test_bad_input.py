@@ -191,7 +191,7 @@ CASES: dict[str, BadInput] = {
         lambda ws: ws.with_certificate(ws.foreign_certificate()[0], ws.consortium.certificates / "ca.crt"),
     ),
     "certificate from a CA that only the agent trusts": BadInput(
-        1, ("the aggregator refuses this",), with_certificate_trusted_only_by_agent
+        1, ("the aggregator rejects this",), with_certificate_trusted_only_by_agent
     ),
     "untrusted aggregator certificate": BadInput(
         1, ("shows a certificate that is not to be trusted",), lambda ws: ws.with_certificate(*ws.foreign_certificate())

@@ -97,7 +97,7 @@ def test_withdrawn_hospital_uploads_nothing_until_it_rejoins(consortium: Consort
     consortium.run("west", "withdraw", "--yes").succeed()
     refused = consortium.agent("west", aggregator.address, "--once")
     assert refused.wait() == 1
-    assert "FAIL  consent      this hospital withdrew on" in refused.output
+    assert "FAIL  taking part  this hospital withdrew on" in refused.output
     long_running = consortium.agent("west", aggregator.address)
     long_running.wait_for("idle after withdrawal: this hospital withdrew on")
     assert long_running.terminate() == 0

@@ -95,11 +95,11 @@ def listen(settings: ArchiveSettings, studies: StudySpool) -> ThreadedAssociatio
         address = requestor.address
         called = requestor.primitive.called_ae_title.strip()  # type: ignore[union-attr]
         if not _resolves_to(address, settings.senders.get(title)):
-            logger.warning("refused: %r at %s is not among archive.senders; add it to `senders`", title, address)
+            logger.warning("rejected: %r at %s is not among archive.senders; add it to `senders`", title, address)
             event.assoc.acse.send_reject(*UNKNOWN_CALLER)
             event.assoc.kill()
         elif called != settings.ae_title:
-            logger.warning("refused: %r called the AE title %r instead of %r", title, called, settings.ae_title)
+            logger.warning("rejected: %r called the AE title %r instead of %r", title, called, settings.ae_title)
             event.assoc.acse.send_reject(*UNKNOWN_CALLED)
             event.assoc.kill()
         elif rejected := _negotiate(event.assoc):
@@ -114,12 +114,12 @@ def listen(settings: ArchiveSettings, studies: StudySpool) -> ThreadedAssociatio
     def report_other_protocol(event: evt.Event) -> None:
         if (event.current_state, event.fsm_event) == NOT_DICOM:
             logger.warning(
-                "refused: %s does not speak plain DICOM; if it uses TLS, set `tls`", event.assoc.requestor.address
+                "rejected: %s does not speak plain DICOM; if it uses TLS, set `tls`", event.assoc.requestor.address
             )
 
     def report_tls(address: str, cause: str) -> None:
         logger.warning(
-            "refused: TLS with %s failed (%s); each side needs TLS, and must trust the other's CA", address, cause
+            "rejected: TLS with %s failed (%s); each side needs TLS, and must trust the other's CA", address, cause
         )
 
     tls = tls_context(settings.tls, report_tls, server=True)
@@ -267,7 +267,7 @@ def _associate(settings: ArchiveSettings, *sop_classes: str) -> Iterator[Associa
             reason = "accepts none of the proposed SOP classes"
         elif connections:
             reason = "accepts the connection, but no association"
-            remedy += "; it may refuse the listener's TLS certificate" if tls else "; if it requires TLS, set `tls`"
+            remedy += "; it may reject the listener's TLS certificate" if tls else "; if it requires TLS, set `tls`"
         else:
             reason = "does not answer"
         raise TryAgain(f"{peer.ae_title} at {peer.address} {reason}", remedy=remedy)

@@ -234,7 +234,7 @@ class ModelPool:
 
     @property
     def staleness(self) -> str:
-        """Why requests are refused, if the aggregator's last confirmation is missing or too old; otherwise ""."""
+        """Why requests are rejected, if the aggregator's last confirmation is missing or too old; otherwise ""."""
         default = timedelta(days=DEFAULT_MAX_STALE_DAYS if self.is_followed else 0)
         limit = default if self._max_staleness is None else self._max_staleness
         if not (limit and self.served) or (self.confirmed and datetime.now(UTC) - self.confirmed <= limit):

@@ -179,7 +179,7 @@ async def _serve(
             await watcher.poll(models)
             was_stale, staleness = bool(staleness), models.staleness
             if staleness and not was_stale:
-                logger.error("requests are refused: %s; %s", staleness, RESTORE_CONTACT)
+                logger.error("requests are rejected: %s; %s", staleness, RESTORE_CONTACT)
             elif was_stale and models.ready:
                 logger.info("the aggregator has confirmed the model, and requests are answered again")
             READY.set(models.ready)

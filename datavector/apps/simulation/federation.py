@@ -216,7 +216,7 @@ class Federation:
             try:
                 self._require_near_base(name, version)
             except EvaluationDeclined as declined:
-                notes.append(f"{name} refuses the merged model: {declined.message}")
+                notes.append(f"{name} declines the merged model: {declined.message}")
             else:
                 retraining.append(name)
         return Generation(self.store, self.policy, version, retraining, notes)

@@ -55,7 +55,7 @@ def _describe_content(sheet: Sheet, telltales: Telltales, options: ManifestOptio
     consent_names = {text for text in consent_texts if len(text.split()) <= MAX_WORDS_IN_NAME}
     has_consent_column = any(consent_names & {title, *names} for names in headers)
     if has_consent_column or (consent_texts and _names_any(sheet, telltales.ids)):
-        return "may record refusals"
+        return "may record objections"
     if not sheet.is_hidden and any(names & telltales.label_columns for names in headers):
         return "has labels too"
     return ""

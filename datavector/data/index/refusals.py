@@ -83,7 +83,7 @@ class Refusals:
         self._require_plausible(location)
         notes = []
         if objections:
-            notes.append(self._describe(objections, "the patient refuses consent in another row"))
+            notes.append(self._describe(objections, "the patient objects in another row"))
         if unanswered:
             text = self._describe(unanswered, f"another row has no answer in {self._columns(unanswered)}")
             notes.append(WarningNote(f"{text} Fill in the answer, or remove that row."))
@@ -103,9 +103,9 @@ class Refusals:
             count = len(self._excluded.get(number, ())) + heirs.get(number, 0)
             if count > MAX_OBJECTION_FRACTION * total:
                 raise DataError(
-                    f"{location}, row {number}: this refusal would exclude {format_count(count, 'image')} of other "
+                    f"{location}, row {number}: this objection would exclude {format_count(count, 'image')} of other "
                     "rows, over a fifth of all, so its patient ID may stand for many people",
-                    remedy="give each patient an ID of their own; if it is one patient, refuse in all of their rows",
+                    remedy="give each patient an ID of their own; if it is one patient, answer no in all of their rows",
                 )
 
     def _columns(self, numbers: Iterable[int]) -> str:

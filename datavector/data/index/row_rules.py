@@ -250,7 +250,7 @@ def reject_unread_consent(location: str, header: Collection[str], rules: Sequenc
     otherwise = f"rename it, also in {SELECT}" if is_selected else "name it in data.ignore_columns (--ignore-column)"
     raise UnreadConsent(
         f"{location}: no setting reads {format_list([*map(repr, unread)])} as consent, "
-        "so patients who refuse would be used",
+        "so patients who object would be used",
         remedy=f"name each such column in {CONSENT}, with the values that allow a patient's use, as in "
-        f"--set {CONSENT}.COLUMN=yes; if it records no refusals, {otherwise}",
+        f"--set {CONSENT}.COLUMN=yes; if it records no objections, {otherwise}",
     )

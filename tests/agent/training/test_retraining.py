@@ -119,7 +119,7 @@ def test_hospitals_retrain_from_release_and_next_release_is_generation_1(receive
     north, inputs, _ = agents[0]
     assert list(StateFolder(north.settings.state).retrainings.iterdir()) == []
     ledger = StateFolder(north.settings.state).ledger
-    assert check_consent(ledger, inputs.base.digest) == "granted; vectors were sent of generation 0, 1"
+    assert check_consent(ledger, inputs.base.digest) == "yes; vectors were sent of generation 0, 1"
 
 
 def test_vector_for_a_repeated_request_is_marked_as_sent_before(receiver, contribute):

@@ -59,7 +59,7 @@ def test_server_identity_retries_until_aggregator_is_back(receiver, connect, mak
 def test_repeated_hang_ups_after_handshake_raise_certificate_error(receiver, connect, make_link, authority):
     link = make_link(receiver.address)
     link.hang_up(100, authority)
-    with pytest.raises(CertificateError, match="the aggregator refuses this hospital's certificate"):
+    with pytest.raises(CertificateError, match="the aggregator rejects this hospital's certificate"):
         connect(link.address, patience_seconds=None).server_identity()
 
 

@@ -96,7 +96,7 @@ def test_aggregator_on_loopback_bypasses_proxy(receiver, authority, tmp_path, se
 def test_proxy_407_is_reported_as_cause(external_aggregator, start_proxy, connect):
     proxy = start_proxy(external_aggregator.address, credentials="Basic other")
     with pytest.raises(
-        Unreachable, match=r"not reachable \(the proxy 127\..* refuses .*407.*add merge\.example to no_"
+        Unreachable, match=r"not reachable \(the proxy 127\..* rejects .*407.*add merge\.example to no_"
     ):
         connect(EXTERNAL_ADDRESS, proxy=proxy.url).server_identity()
 
@@ -114,7 +114,7 @@ def test_unreachable_proxy_is_reported_as_cause(connect):
             r"with Digest, and gRPC can only do Basic\); have .* let merge\.example",
         ),
         ("Negotiate, NTLM", "with Negotiate or NTLM, and gRPC can only do Basic"),
-        ('Digest realm="out", Basic realm="out"', "refuses this user and password.*; set https_proxy"),
+        ('Digest realm="out", Basic realm="out"', "rejects this user and password.*; set https_proxy"),
     ],
 )
 def test_proxy_auth_challenge_is_reported_with_remedy(external_aggregator, start_proxy, connect, challenge, message):

@@ -117,7 +117,7 @@ def ca_bundle(tmp_path, old_ca, new_ca) -> Path:
 def test_hospital_of_removed_ca_is_rejected(receiver, mount, old_ca, new_ca, ca_bundle):
     assert authenticated_as(receiver, old_ca) == "north"
     mount.update(new_ca)
-    with pytest.raises(CertificateError, match="refuses this hospital's certificate"):
+    with pytest.raises(CertificateError, match="rejects this hospital's certificate"):
         authenticated_as(receiver, old_ca, trusting=ca_bundle)
     assert authenticated_as(receiver, new_ca) == "north"
 

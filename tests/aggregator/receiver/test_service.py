@@ -106,7 +106,7 @@ def foreign_client(tmp_path, authority, receiver, *, trust_domain="datavector.lo
 def test_client_certificate_from_foreign_ca_raises_certificate_error(receiver, tmp_path, authority):
     with (
         foreign_client(tmp_path, authority, receiver) as client,
-        pytest.raises(CertificateError, match=r"refuses this hospital.*valid from.*until.*the clock there says"),
+        pytest.raises(CertificateError, match=r"rejects this hospital.*valid from.*until.*the clock there says"),
     ):
         client.describe()
 

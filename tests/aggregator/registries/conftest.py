@@ -47,4 +47,4 @@ def start_aggregator(retrainable_base, tmp_path, monkeypatch):
 def no_refused_writes(caplog):
     yield
     messages = [record.getMessage() for record in caplog.get_records("call")]
-    assert [message for message in messages if "the API server refuses" in message] == []
+    assert [message for message in messages if "the API server rejects" in message] == []

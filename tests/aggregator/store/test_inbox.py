@@ -185,7 +185,7 @@ def test_vector_rejected_by_api_server_stays_in_inbox_without_blocking_others(st
     reconcile(store, registry)
     assert consents(registry) == {"south-1": "Granted"}
     assert inbox_names(store) == {"north-1"}
-    assert "the API server refuses north-1" in caplog.text
+    assert "the API server rejects north-1" in caplog.text
     assert set(consents(view)) == {"north-1", "south-1"}
 
 

@@ -147,7 +147,7 @@ def test_objectors_are_found_by_their_lesions(read):
     rows = "a.png,x,L1,yes,", "b.png,x,L1,,P1", "c.png,x,L2,no,P1"
     options = {"header": "file,label,lesion,consent,group", "others": "{0}.png,y,{0},yes,{0}"}
     assert kept(read(*rows, **options)) == ""
-    with pytest.raises(DataError, match="row 5: consent is refused, but the patient cannot be found"):
+    with pytest.raises(DataError, match="row 5: a patient objects, but cannot be found"):
         read(*rows[:2], "c.png,x,L2,yes,P1", "gone.png,x,L3,no,", **options)
 
 
@@ -172,16 +172,16 @@ def test_images_need_no_ids_until_a_patient_objects(read):
     dataset = read("a.png,x,yes", "b.png,x,", **options)
     assert (kept(dataset), warnings(dataset)) == ("a", [])
     assert "for each image, as there are no patient IDs" in dataset.consent
-    with pytest.raises(DataError, match="row 3: consent is refused, but the patient cannot be found"):
+    with pytest.raises(DataError, match="row 3: a patient objects, but cannot be found"):
         read("a.png,x,yes", "b.png,x,no", **options)
 
 
 @pytest.mark.parametrize(
     ("rows", "problem"),
     [
-        ("a.png,x,P1,yes b.png,x,,no", "row 3: consent is refused, but the patient cannot be found"),
+        ("a.png,x,P1,yes b.png,x,,no", "row 3: a patient objects, but cannot be found"),
         ("a.png,x,,yes b.png,x,P1,no", "row 2: the image has no patient ID"),
-        ("patient1/a.png,x,,yes patient1/gone.png,x,,no", "row 3: consent is refused"),
+        ("patient1/a.png,x,,yes patient1/gone.png,x,,no", "row 3: a patient objects"),
     ],
 )
 def test_objection_that_may_miss_an_image_is_an_error(read, rows, problem):

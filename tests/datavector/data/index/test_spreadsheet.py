@@ -209,12 +209,12 @@ CONSENT = ManifestOptions(consent={"ok": "yes"})
     ("name", "rows", "content"),
     [
         ("2025", [["label", "Extra", "File"], ["x", "", "3.png"]], "has labels too"),
-        ("2025", [["Title"], ["patient", "OK"], ["P8", "yes"], ["P9", "no"]], "may record refusals"),
-        ("2025", [["MRN", "Widerspruch"], ["p-01", "ja"]], "may record refusals"),
-        ("2025", [["Patients who have withdrawn from the study"], ["P1"]], "may record refusals"),
-        ("2025", [["patient", "status"], ["P1", "withdrawn"]], "may record refusals"),
+        ("2025", [["Title"], ["patient", "OK"], ["P8", "yes"], ["P9", "no"]], "may record objections"),
+        ("2025", [["MRN", "Widerspruch"], ["p-01", "ja"]], "may record objections"),
+        ("2025", [["Patients who have withdrawn from the study"], ["P1"]], "may record objections"),
+        ("2025", [["patient", "status"], ["P1", "withdrawn"]], "may record objections"),
         *(
-            (name, [["P1"]], "may record refusals")
+            (name, [["P1"]], "may record objections")
             for name in ("Opt-outs", "Withdrawals 2025", "Patient withdrawals", "Refused patients", "Objectors")
         ),
     ],
@@ -228,7 +228,7 @@ def test_other_sheet_with_consent_or_labels_is_an_error_unless_ignored(path: Pat
 
 def test_refusal_on_a_hidden_sheet_is_an_error(path: Path) -> None:
     write_xlsx(path, WITH_CONSENT, after={"old": [WITH_CONSENT[0], ["", "P1", "", "no"]]}, state="hidden")
-    with pytest.raises(DataError, match="hidden sheet 'old' may record refusals"):
+    with pytest.raises(DataError, match="hidden sheet 'old' may record objections"):
         read_records(path, CONSENT)
 
 
