@@ -50,7 +50,8 @@ baseModels: {}
 # MergePolicy resources, as a map from name to spec; see docs/coordinate-hospitals.md#merge-policy.
 policies: {}
 
-# The volume with base models, vectors, versions and releases. Back it up, and encrypt it. Uninstalling keeps it.
+# The volume with base models, vectors, releases, withdrawals and erasure requests. Back it up, and encrypt it.
+# Uninstalling keeps it.
 store:
   # Size of the volume.
   size: 50Gi
@@ -220,7 +221,7 @@ operator:
   # Seconds after which files that no resource refers to are deleted.
   graceSeconds: 86400
 
-# An in-cluster inference server for the newest model of each policy; see docs/operate-the-aggregator.md.
+# An in-cluster inference server for the served model of each policy; see docs/operate-the-aggregator.md#serving.
 serving:
   # Create the Deployment and Service <release>-serving, with HTTP on port 8000 and gRPC on 8001.
   enabled: false
