@@ -5,9 +5,9 @@ from __future__ import annotations
 from datavector.wire.names import PollResponse
 from datavector.wire.poll_reply import PollReply, RetrainingRequest
 from datavector.wire.v1.exchange_pb2 import (
+    Account,
     BlockDetector,
     FileInfo,
-    Needed,
     Network,
     NextUpdate,
     Notice,
@@ -26,7 +26,7 @@ def test_every_field_is_translated():
         revoked=["skin-0"],
         network=Network(version="skin-1", weights=FileInfo(name="start"), generation=2, last_sequence=3),
         withdrawn=Withdrawn(vectors=[SentVector(base_digest="sha256:base", sha256="vector")]),
-        needed=Needed(vectors=[SentVector(base_digest="sha256:base", sha256="served")]),
+        account=Account(vectors=[SentVector(base_digest="sha256:base", sha256="served")]),
         anew=Network(last_sequence=4),  # `network` takes precedence
         familiar=b"older",
         block_detector=BlockDetector(detector=b"detector", block=4),
@@ -54,7 +54,7 @@ def test_every_field_is_translated():
         next_update=NextUpdate(number=2),
         revoked=("skin-0",),
         withdrawn_vectors=frozenset({("sha256:base", "vector")}),
-        needed_vectors=frozenset({("sha256:base", "served")}),
+        account=Account(vectors=[SentVector(base_digest="sha256:base", sha256="served")]),
         poll_seconds=60,
     )
 
@@ -63,11 +63,11 @@ def test_absent_messages_become_none():
     poll = PollReply.from_message(PollResponse())
     assert poll.retraining is None
     assert poll.withdrawn_vectors is None
-    assert poll.needed_vectors is None
+    assert poll.account is None
 
 
 def test_empty_messages_do_not_become_none():
-    poll = PollReply.from_message(PollResponse(anew=Network(), withdrawn=Withdrawn(), needed=Needed()))
+    poll = PollReply.from_message(PollResponse(anew=Network(), withdrawn=Withdrawn(), account=Account()))
     assert poll.retraining == RetrainingRequest("", FileInfo(), generation=0, last_sequence=0)
     assert poll.withdrawn_vectors == frozenset()
-    assert poll.needed_vectors == frozenset()
+    assert poll.account == Account()
