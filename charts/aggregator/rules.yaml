@@ -75,7 +75,7 @@ groups:
           datavector_receiver_refused_calls_total{reason!~"NotReady|DiskFull|InternalError"}[1h])) > 50
         labels: {severity: warning}
         annotations:
-          summary: The receiver refuses unusually many calls.
+          summary: The receiver rejects unusually many calls.
           description: >-
             {{ $value | humanize }} calls in namespace {{ $labels.namespace }} ended with {{ $labels.reason }} within an
             hour. The receiver's log shows the caller and the error: `kubectl -n {{ $labels.namespace }} logs -l

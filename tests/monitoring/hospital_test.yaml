@@ -30,11 +30,13 @@ tests:
       - expr: group by (namespace) (ALERTS{alertname="DataVectorHospitalModelUnconfirmed", alertstate="firing"})
         eval_time: 70m
         exp_samples: [{labels: '{namespace="cut-off"}', value: 1}]
-  - name: unconfirmed erasure of an agent that is gone - fires ErasureUnconfirmed, unlike one that a later Pod has sent
+  - name: erasure of an agent that is cut off, or gone beside a fetcher - fires ErasureUnconfirmed, unlike one that is sent
     interval: 1m
     input_series:
       - {series: 'datavector_agent_erasure_deadline_timestamp_seconds{namespace="gone", job="j"}', values: 90000x2 stale}
-      - {series: 'datavector_agent_erasure_deadline_timestamp_seconds{namespace="gone", job="j", container="fetch"}', values: NaNx90}
+      - {series: 'datavector_agent_erasure_deadline_timestamp_seconds{namespace="gone", job="j", container="fetch"}', values: _x3 NaN _x53 NaN _x4259 NaN}
+      - {series: 'datavector_agent_erasure_deadline_timestamp_seconds{namespace="cut-off", job="j"}', values: 0x5 90000x4400}
+      - {series: 'datavector_agent_erasure_deadline_timestamp_seconds{namespace="brief-outage", job="j"}', values: 90000x9 0x4400}
       - {series: 'datavector_agent_erasure_deadline_timestamp_seconds{namespace="done", job="j", pod="a"}', values: 90000x2 stale}
       - {series: 'datavector_agent_erasure_deadline_timestamp_seconds{namespace="done", job="j", pod="b"}', values: _x10 0x2 stale}
       - {series: 'datavector_agent_erasure_deadline_timestamp_seconds{namespace="unreadable", job="j"}', values: 90000x2 NaN NaN NaN NaN stale}
@@ -43,9 +45,15 @@ tests:
       - expr: ALERTS{alertname="DataVectorErasureUnconfirmed", alertstate="firing"}
         eval_time: 14m
         exp_samples: []
+      - expr: group by (namespace) (count_over_time(ALERTS{alertname="DataVectorErasureUnconfirmed", alertstate="firing"}[1h]))
+        eval_time: 1h
+        exp_samples: &unconfirmed
+          - {labels: '{namespace="gone"}', value: 1}
+          - {labels: '{namespace="cut-off"}', value: 1}
+          - {labels: '{namespace="unreadable"}', value: 1}
       - expr: group by (namespace) (ALERTS{alertname="DataVectorErasureUnconfirmed", alertstate="firing"})
         eval_time: 3d
-        exp_samples: [{labels: '{namespace="gone"}', value: 1}, {labels: '{namespace="unreadable"}', value: 1}]
+        exp_samples: *unconfirmed
   - name: model that stays lost across a restart - fires ServerLostModel, unlike a replaced one or a wait for the first
     interval: 1m
     input_series:

@@ -696,6 +696,36 @@ tests:
       - expr: count_over_time(ALERTS{alertname="DataVectorNoModel", alertstate="firing"}[4h])
         eval_time: 62m
         exp_samples: []
+  - name: served model that an erasure revokes within three days, across a restart of the operator - fires ErasureDue
+    interval: 1m
+    input_series:
+      - series: 'datavector_erasure_deadline_timestamp_seconds{namespace="dv", job="datavector-operator", instance="a", policy="brain-mri"}'
+        values: 261000x50 stale
+      - series: 'datavector_erasure_deadline_timestamp_seconds{namespace="dv", job="datavector-operator", instance="b", policy="brain-mri"}'
+        values: _x53 261000x60
+    promql_expr_test:
+      # The last three days begin after 30 minutes.
+      - expr: ALERTS{alertname="DataVectorErasureDue", alertstate="firing"}
+        eval_time: 89m
+        exp_samples: []
+      - expr: ALERTS{alertname="DataVectorErasureDue", alertstate="firing"}
+        eval_time: 92m
+        exp_samples:
+          - labels: 'ALERTS{alertname="DataVectorErasureDue", alertstate="firing", severity="warning", job="datavector-operator", namespace="dv", policy="brain-mri"}'
+            value: 1
+  - name: distant deadline, and near ones whose model is replaced in time - does not fire ErasureDue
+    interval: 1m
+    input_series:
+      - series: 'datavector_erasure_deadline_timestamp_seconds{namespace="dv", job="datavector-operator", instance="o", policy="distant"}'
+        values: 2419200x120
+      - series: 'datavector_erasure_deadline_timestamp_seconds{namespace="dv", job="datavector-operator", instance="o", policy="replaced"}'
+        values: 86400x40 stale
+      - series: 'datavector_erasure_deadline_timestamp_seconds{namespace="dv", job="datavector-operator", instance="o", policy="only-a-later-erasure-is-left"}'
+        values: 86400x40 2419200x80
+    promql_expr_test:
+      - expr: count_over_time(ALERTS{alertname="DataVectorErasureDue", alertstate="firing"}[4h])
+        eval_time: 2h
+        exp_samples: []
   - name: revoked release in a folder - fires RevokedReleaseHeld
     interval: 1m
     input_series:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 import subprocess
 from collections.abc import Callable
@@ -23,9 +24,10 @@ from tests.monitoring.conftest import RULES
 ROOT = RULES.parent.parent.parent
 RULE_TEST_FILES = [Path(__file__).parent / name for name in ("rules_test.yaml", "days_test.yaml", "hospital_test.yaml")]
 HOSPITAL_GROUP, SHARED_GROUP = yaml.safe_load((ROOT / "charts/agent/rules.yaml").read_text())["groups"]
-ALERTS: list[dict[str, Any]] = [
+ALL_RULES: list[dict[str, Any]] = [
     rule for group in (*yaml.safe_load(RULES.read_text())["groups"], HOSPITAL_GROUP) for rule in group["rules"]
 ]
+ALERTS = [rule for rule in ALL_RULES if "alert" in rule]
 NAMES = [alert["alert"] for alert in ALERTS]
 OTHER_METRICS = {
     "kubelet_volume_stats_available_bytes",
@@ -67,11 +69,25 @@ def test_every_alert_has_a_firing_and_a_silent_test_case(name: str):
     assert set(expected) == {True, False}
 
 
-@pytest.mark.parametrize("alert", ALERTS, ids=NAMES)
-def test_every_alert_uses_only_existing_metrics(alert: dict[str, Any]):
-    used = set(re.findall(r"\b(?:datavector|kubelet)_\w+", alert["expr"]))
+@pytest.mark.parametrize("rule", ALL_RULES, ids=lambda rule: rule.get("alert") or rule["record"])
+def test_every_rule_uses_only_existing_metrics(rule: dict[str, Any]):
+    used = set(re.findall(r"\b(?:job:)?(?:datavector|kubelet)_[\w:]+", rule["expr"]))
     exported_names = exported(Metrics().registry, OperatorMetrics().registry, AgentMetrics().registry, SERVING)
-    assert used - exported_names - OTHER_METRICS == set()
+    recorded = {other["record"] for other in ALL_RULES if "record" in other}
+    assert used - exported_names - recorded - OTHER_METRICS == set()
+
+
+def test_unconfirmed_erasure_is_remembered_with_a_retention_of_one_day():
+    """That is the Prometheus Operator's default. promtool has no retention, so its tests cannot show this."""
+    expressions = [rule["expr"] for rule in HOSPITAL_GROUP["rules"] if "erasure" in rule["expr"]]
+    assert re.findall(r"\[(\w+)\]", " ".join(expressions)) == ["1d"]
+
+
+def test_process_without_a_ledger_does_not_answer_for_the_agents_erasures():
+    """A fetcher can share the agent's scrape job, and its 0 would end the alert on a stopped agent."""
+    deadline = AgentMetrics().registry.get_sample_value("datavector_agent_erasure_deadline_timestamp_seconds")
+    assert deadline is not None
+    assert math.isnan(deadline)
 
 
 @pytest.mark.parametrize("alert", ALERTS, ids=NAMES)
