@@ -1,5 +1,14 @@
-# Mounts the hospital server's volume and a new one, for an hour: see docs/personalised-model.md#moving-the-servers-volume.
-# Set IMAGE, NODE, and the new claim's size and class. On OpenShift, leave out the IDs 10001.
+# Mounts the hospital server's volume and a new one, for an hour, to move its files to the agent's node.
+# Set IMAGE, NODE, and the new claim's size and class. On OpenShift, leave out the IDs 10001. Then run:
+#
+#   kubectl -n north scale deployment/north-serving --replicas=0
+#   kubectl -n north apply -f examples/move-serving-volume.yaml
+#   kubectl -n north wait pod/old pod/new --for=condition=Ready --timeout=10m
+#   kubectl -n north exec old -- sh -c 'cd /serving && ls -A -I lost+found | tar -cf - -T -' |
+#     kubectl -n north exec -i new -- tar -xf - -C /serving
+#   kubectl -n north delete pod old new
+#
+# Upgrade the chart with serving.volume.existingClaim=north-serving-2. Once the server answers, delete the old claim.
 apiVersion: v1
 kind: List
 items:

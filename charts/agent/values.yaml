@@ -375,7 +375,7 @@ podMonitor:
   # Labels by which your Prometheus selects it.
   labels: {}
 
-# Alerts on the server and its predictions, for the Prometheus Operator; see docs/monitoring.md.
+# Alerts on erasures, the server and its predictions, for the Prometheus Operator; see docs/monitoring.md.
 prometheusRule:
   # Create a PrometheusRule.
   enabled: false

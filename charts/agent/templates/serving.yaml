@@ -119,7 +119,7 @@ spec:
             {{- toYaml .resources | nindent 12 }}
           {{- include "agent.containerDefaults" $ | nindent 10 }}
           volumeMounts:
-            # The agent's rejections of versions, and its personalised models, which the server erases once they are revoked.
+            # The agent's rejections of versions, and its personalised models, which the server deletes once they are revoked.
             - {name: state, mountPath: /state/personalised, subPath: personalised}
             - {name: serving, mountPath: /serving}
             - {name: config, mountPath: /config, readOnly: true}
