@@ -397,7 +397,7 @@ groups:
             for {{ $value | humanizeDuration }}. `kubectl -n {{ $labels.namespace }} describe
             mergepolicy {{ $labels.policy }}` names the hospitals that it waits for, and those that decline: ask them to
             check their agents. A step that lacks enough vectors goes on waiting after its deadline.
-          runbook: docs/operate-the-aggregator.md#updates
+          runbook: docs/operate-the-aggregator.md#status
 
       - alert: DataVectorBackupOld
         # The chart sets these hours: prometheusRule.backupHours.
@@ -439,7 +439,7 @@ groups:
             A hospital has withdrawn its data from a model, and for a minute the Triton server in namespace
             {{ $labels.namespace }} has not confirmed unloading it. The log of datavector release fetch, which keeps
             retrying, says why (MAY STILL SERVE). If this does not resolve soon, stop that Triton server.
-          runbook: docs/onnx.md#triton
+          runbook: docs/onnx.md#triton-and-kserve
 
   - name: datavector-serving
     rules:
