@@ -11,7 +11,6 @@ from dataclasses import dataclass
 from typing import Any
 
 TIMM_PREFIX = "timm/"
-TIMM_HEAD = "head"  # the name of the head in every timm base model; the other tensors are under "backbone."
 VERSION_PATTERN = re.compile(r"[\w.+]{1,40}", re.ASCII)  # messages quote the version in a command to run
 
 ModelArguments = Mapping[str, Any]

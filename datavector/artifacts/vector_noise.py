@@ -12,7 +12,7 @@ and their distributions may change with NumPy's version.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 
 import numpy as np
 from numpy.typing import NDArray
@@ -44,13 +44,6 @@ def noise_scales(base: BaseModelFolder) -> Mapping[str, float]:
             root_mean_square = np.sqrt(np.square(weights.read(spec.name), dtype=np.float64).mean())
             scales[spec.name] = float(np.float32(base.recipe.noise * root_mean_square))  # whatever the order of the sum
     return {name: scale for name, scale in scales.items() if scale}
-
-
-def noise_energy(base: BaseModelFolder, names: Iterable[str] | None = None) -> float:
-    """Return the expected squared norm of one vector's noise, in all tensors or in those of these names."""
-    scales = noise_scales(base)
-    noisy_names = scales if names is None else [name for name in names if name in scales]
-    return sum((scales[name] ** 2 * base.layout.by_name[name].elements for name in noisy_names), 0.0)
 
 
 def add_noise(delta: FloatArray, name: str, scale: float, key: bytes) -> FloatArray:

@@ -90,12 +90,6 @@ def extract_features(
     return _run_subgraph(model, expose_features(model, base, block), images.transpose(0, 3, 1, 2))
 
 
-def read_release_features(path: Path, base: BaseModelFolder, images: NDArray[np.uint8]) -> NDArray[np.float32]:
-    """Return the inputs of a released model's head, for images with channels first."""
-    model = onnx.load(path, load_external_data=False)
-    return _run_subgraph(model, expose_features(model, base, 0), images)
-
-
 def expose_features(model: onnx.ModelProto, base: BaseModelFolder, block: int, prefix: str = OOD_SCORE) -> str:
     """Return the name of the head's input tensor. For a block, add its mean patch token, and return that name."""
     if not block:

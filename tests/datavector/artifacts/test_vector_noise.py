@@ -11,7 +11,7 @@ import pytest
 from datavector.artifacts.base_model import Input, save_base
 from datavector.artifacts.training_recipe import Recipe
 from datavector.artifacts.vector import open_vector, write_vector
-from datavector.artifacts.vector_noise import add_noise, default_min_noise, noise_energy, noise_scales
+from datavector.artifacts.vector_noise import add_noise, default_min_noise, noise_scales
 
 SHAPES = {"a.weight": (201, 99), "b.weight": (201, 99), "a.bias": (201,), "head.weight": (2, 99), "head.bias": (2,)}
 DELTA = np.float32(2**-7)
@@ -60,8 +60,8 @@ def test_noise_is_gaussian_and_has_the_stated_energy(base):
     assert np.quantile(noise["a.weight"] / 0.04, [0.0228, 0.1587, 0.5, 0.8413, 0.9772]) == pytest.approx(
         [-2, -1, 0, 1, 2], abs=0.05
     )
-    assert sum(np.square(values).sum() for values in noise.values()) == pytest.approx(noise_energy(base), rel=0.02)
-    assert noise_energy(base, ["a.weight", "a.bias"]) == pytest.approx(noise_energy(base) / 2)
+    energy = 0.04**2 * (noise["a.weight"].size + noise["b.weight"].size)
+    assert sum(np.square(values).sum() for values in noise.values()) == pytest.approx(energy, rel=0.02)
 
 
 def test_same_weights_give_the_same_bytes(base, tmp_path):
