@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from enum import StrEnum
 
-SETTING = re.compile(r"\b(?:data|training|evaluation|privacy|visits)\.[a-z_]{1,40}")
+SETTING = re.compile(r"(?:data|training|evaluation|privacy)\.[a-z_]{1,40}")
 
 
 class Cause(StrEnum):
@@ -25,11 +25,9 @@ class Cause(StrEnum):
 
 
 def read_cause(text: str) -> str:
-    """Return a `Cause`, a setting's name, or "" for none. Agents up to 0.17 send a sentence, which may name a setting.
+    """Return a `Cause`, a setting's name, or "" for none.
 
     No other text passes, because every hospital can read the policy's status.
     """
-    if not text or text in tuple(Cause):
-        return text
-    match = SETTING.search(text)
-    return match[0] if match else Cause.OTHER.value
+    is_known = not text or text in tuple(Cause) or SETTING.fullmatch(text)
+    return text if is_known else Cause.OTHER.value

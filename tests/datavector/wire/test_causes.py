@@ -10,12 +10,13 @@ from datavector.wire.causes import Cause, read_cause
     [
         ("", ""),
         ("training.retrain", "training.retrain"),
-        ("its weights are too far, and privacy.max_update_norm_ratio allows 4; ask", Cause.TOO_FAR),
+        ("its weights are too far, and privacy.max_update_norm_ratio allows 4; ask", Cause.OTHER),
         ("an error", Cause.OTHER),
+        ("/images/data.jane_doe", Cause.OTHER),
         ("/images/jane-doe.png is damaged", Cause.OTHER),
     ],
 )
-def test_sentence_is_reduced_to_a_cause(text, cause):
+def test_only_a_cause_or_the_name_of_a_setting_passes(text, cause):
     assert read_cause(text) == cause
 
 
