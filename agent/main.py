@@ -49,7 +49,7 @@ def run(settings: AgentSettings, *, once: bool) -> None:
             require_connection(settings, "with `offline_dir` the agent needs --once")
         check_this_machine(settings, preflight.log_check)
         with lock_state_folder(StateFolder(settings.state)), open_agent(settings) as agent:
-            if not settings.unknown_setting:  # the agent will stop, and the hospital may go back to its earlier version
+            if not settings.unknown_setting:  # the agent will stop, so keep the folder fit for a rollback
                 migrate(agent.state)
             loop = Loop(Participant(agent, scans=not once), once=once)
             agent.metrics.erasure_deadline.set_function(

@@ -3,8 +3,8 @@
 A "sending" entry is on disk before the first byte goes out, and a "sent" entry follows once the aggregator has
 confirmed receipt. If the agent dies in between, the first entry remains.
 
-The ledger also holds consent: after a withdrawal, nothing but withdrawals may be sent until a rejoin. The same holds
-for a former *guest*, a hospital that sent only differentially private statistics, which versions up to 0.22 allowed.
+The ledger also says whether the hospital takes part: after a withdrawal, nothing but withdrawals may be sent until a
+rejoin. The same holds for a former *guest*, whose stored entries are of differentially private statistics only.
 
 Vectors that have not been withdrawn are "active". `base` is the digest of a base model; in a decision,
 "" stands for all base models.
@@ -180,7 +180,7 @@ class Ledger:
         )
 
     def require_consent(self, base: str) -> None:
-        """Check that the hospital consents to sending data for the base model with the digest `base`.
+        """Check that the hospital takes part, and so may send data for the base model with the digest `base`.
 
         Raises:
             AlreadyWithdrawn: the hospital has withdrawn from this base model or from all, or was a guest, and has not

@@ -86,7 +86,7 @@ class Lease:
         if time.monotonic() - self._changed_at >= EXPIRY_SECONDS:
             return True
         name, _, uid = holder.partition("_")
-        if not uid:  # the holder is not a Pod, or runs an older DataVector
+        if not uid:  # the holder does not name a Pod
             return False
         pods: list[Object] = []
         self._api.list(PODS, pods.append, name=name)

@@ -133,7 +133,7 @@ def _is_valid_announcement(info: VectorInfo, base: BaseModelFolder, start_versio
         return False
     if not (1 <= info.sequence <= MAX_SEQUENCE and 1 <= info.sample_count <= MAX_SAMPLE_COUNT):
         return False
-    if len(info.class_counts) not in (0, len(base.classes)):  # old agents send no class counts
+    if len(info.class_counts) not in (0, len(base.classes)):  # class counts are optional
         return False
     class_counts = np.array(info.class_counts, dtype=np.float64)
     if count_images(class_counts, base.classes.softmax_size) > info.sample_count:

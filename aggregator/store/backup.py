@@ -79,7 +79,7 @@ logger = logging.getLogger(__name__)
 TRANSFER_THREADS = 8
 MAX_UPLOAD_PASSES = 5  # a pass over the store, or one upload, is repeated if `view.json`, or the file, changed
 DAY = timedelta(days=1)
-SOFTWARE = metadata.version("datavector")  # an upgrade prunes again, since an older version may have deleted less
+SOFTWARE = metadata.version("datavector")  # an upgrade prunes again, as the rules for pruning may have changed
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")

@@ -1,8 +1,8 @@
 """The layout of a backup target, and which files of a store are backed up.
 
     files/<sha256>        content-addressed blobs, shared by all backups
-    copies/<time>.json    a backup's manifest: the path, digest, size, mode and mtime of each file;
-                          since 0.14.0 also a digest of the manifest itself
+    copies/<time>.json    a backup's manifest: the path, digest, size, mode and mtime of each file,
+                          and a digest of the manifest itself
 
 Transient files are not backed up. Nor is the SQLite database of resources: `view.json` has a copy of them all.
 """
@@ -97,7 +97,7 @@ class BackupManifest:
             ) from error
 
     def digest(self) -> str:
-        """Return the SHA-256 of the manifest's content. DataVector before 0.14.0 neither writes nor reads it."""
+        """Return the SHA-256 of the manifest's content. A stored manifest may lack it."""
         return hashlib.sha256(json.dumps([self.store_id, self.files], sort_keys=True).encode()).hexdigest()
 
     def write(self, target: BackupTarget) -> None:

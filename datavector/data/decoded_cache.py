@@ -36,7 +36,7 @@ from datavector.utils.fs import atomic_write, canonical_json, translate_disk_ful
 CHECKPOINT_INTERVAL_IMAGES = 1024  # decoded images, after which progress is saved
 ERASED = "erased"  # the key of a row that is overwritten with zeros
 UNIDENTIFIED = "could not be read when the images were checked; check that its drive is mounted and readable"
-_CACHE_FILE_NAME = re.compile(r"[0-9a-f]{64}\.(pixels|json|part|begun)")  # up to 0.19, there were the last two
+_CACHE_FILE_NAME = re.compile(r"[0-9a-f]{64}\.(pixels|json|part|begun)")  # a stored cache may have any of them
 
 
 class _Index(BaseModel):

@@ -64,8 +64,8 @@ class EvaluationResults:
     Attributes:
         confusion: the confusion matrix, without the patients of `rare_classes`.
         bins: the bins of the reliability diagram, shape (CONFIDENCE_BINS, 3).
-        scores: score histograms of negatives and positives, shape (classes, 2, SCORE_BINS). None from older agents,
-            which count images instead of patients.
+        scores: score histograms of negatives and positives, shape (classes, 2, SCORE_BINS). If None, the other
+            counts are of images instead of patients.
         is_multilabel: True for a multi-label model. Classes are then (negative, positive) pairs, and a patient counts
             once per labelled finding.
         rare_classes: the patients of suppressed classes; None if even together they are too few. They are included in
@@ -121,11 +121,11 @@ class PatientEvaluation:
     Attributes:
         subgroups: score histograms by subgroup.
         about: the description of the hospital's images, by the fields of `datavector.release.card_fields`.
-        untouched: False if the evaluated images may have been used in training, or if the agent is too old to say.
-        flow: None from older agents.
+        untouched: False if the evaluated images may have been used in training, or if that is not known.
+        flow: None if it was not reported.
         patient_ids: which of the hospital's images have a patient ID. Only with all is the split by patient.
-        people: the patients with a prediction in `counts`, each counted once. None from older agents, whose `flow`
-            counts patient-label pairs too.
+        people: the patients with a prediction in `counts`, each counted once. If None, `flow` counts
+            patient-label pairs too.
     """
 
     counts: EvaluationResults

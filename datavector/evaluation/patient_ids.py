@@ -15,7 +15,7 @@ class PatientIds(StrEnum):
     ALL = "all"
     SOME = "some"
     NONE = "none"
-    UNKNOWN = "unknown"  # older agents do not say
+    UNKNOWN = "unknown"  # not reported
 
     @classmethod
     def from_ids(cls, patients: Iterable[str]) -> PatientIds:

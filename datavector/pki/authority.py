@@ -133,7 +133,7 @@ def server_names(certificate: Path) -> list[str]:
     """Return the DNS names and IP addresses in the aggregator's certificate, so that a renewal can keep them."""
     names = load_certificates(certificate)[0].extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     addresses = names.get_values_for_type(x509.IPAddress)
-    hosts = filter(_DNS_NAME.fullmatch, names.get_values_for_type(x509.DNSName))  # up to 0.17.0, any text was accepted
+    hosts = filter(_DNS_NAME.fullmatch, names.get_values_for_type(x509.DNSName))  # a stored one may be any text
     return [*hosts, *(str(address) for address in addresses)]
 
 

@@ -34,7 +34,7 @@ class CardFields(Section):
     blinding: Statement = Field(
         default="", description="What the labellers knew of other findings and of a model's predictions."
     )
-    # "Site" is an older name for the aggregator, and its reference set is its own labelled images.
+    # The stored key "site" stands for the aggregator's reference set: its own labelled images.
     site: Statement = Field(
         default="",
         description="The source and the labellers of the aggregator's reference set, which is also training data.",

@@ -122,7 +122,7 @@ class HospitalMetrics(Metrics):
     external: bool  # external validation: the hospital contributed nothing to the model
     patientIds: NotRequired[str]  # which images have a patient ID: "all", "some", "none" or "unknown"
     untouched: bool  # False if the evaluated images may have been used in training; see `patientIds` for patients
-    patients: PatientFlowCounts | None  # None from older agents
+    patients: PatientFlowCounts | None  # None if not reported
     countsPeople: NotRequired[bool]  # otherwise `patients` of a single-label model counts patient-label pairs
     byClass: list[HospitalClassResults]
     contradicted: NotRequired[list[int]]  # classes that are clearly worse than chance; it then chooses no thresholds

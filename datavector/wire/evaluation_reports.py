@@ -120,7 +120,7 @@ def parse_evaluation(report: EvaluationReport, classes: Classes) -> PatientEvalu
     if report.HasField("patients"):
         flow = PatientFlow(report.patients.taught, report.patients.held_out, report.patients.left_out)
         _require_consistent(max(flow) <= MAX_IMAGES and flow.left_out + report.patients.evaluated <= flow.held_out)
-    # Results without score histograms come from older agents, and always count as touched.
+    # Results without score histograms count images, not held-out patients, so they always count as touched.
     return PatientEvaluation(
         results,
         subgroups,

@@ -7,7 +7,7 @@ from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 from datavector.apps.serving.prediction_metrics import PredictionMetrics
 from datavector.utils.prometheus import certificate_expiry_gauge
 
-# Dashboards rely on the metric names, so older words remain in them: "answers" are responses, and a "look" is a poll.
+# Dashboards rely on the metric names. In them, "answers" are responses, and a "look" is a poll.
 METRICS = CollectorRegistry()
 RESPONSES = Counter("datavector_serving_answers", "HTTP responses, by status code.", ["code"], registry=METRICS)
 PROCESSED_IMAGES = Counter(

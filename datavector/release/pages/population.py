@@ -60,7 +60,7 @@ def describe_evaluated(release: ReleaseInfo) -> str:
 
 
 def double_counting_warning(release: ReleaseInfo) -> str:
-    """Name the hospitals whose agents are too old to count each patient once; "" if there are none."""
+    """Name the hospitals whose results do not count each patient once; "" if there are none."""
     names = [
         name
         for name, metrics in sorted(release["evaluation"].get("hospitals", {}).items())

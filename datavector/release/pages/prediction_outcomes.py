@@ -67,7 +67,7 @@ def _count_negatives(evaluation: Evaluation, confusion: Confusion) -> list[tuple
     """Return the false positives and all negatives of each class of a multi-class model.
 
     Patients of suppressed classes are negatives of the classes that their hospital reports. Only the score histograms
-    tell how many these are, so they are left out if an old agent has sent none.
+    tell how many these are, so they are left out if a hospital has sent none.
     """
     false_positives = confusion.sum(axis=0) - np.diag(confusion)
     negatives = (confusion.sum() - confusion.sum(axis=1)).tolist()

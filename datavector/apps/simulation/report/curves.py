@@ -46,7 +46,7 @@ def save_curve(path: Path, points: Iterable[CurvePoint]) -> None:
 
 
 def load_curve(path: Path) -> list[CurvePoint]:
-    """Read the points of `save_curve`. There are none if training has not finished, or an older version trained."""
+    """Read the points of `save_curve`. There are none if training has not finished."""
     return [CurvePoint(**point) for point in json.loads(path.read_bytes())] if path.is_file() else []
 
 
