@@ -28,7 +28,7 @@ from datavector.release import OOD_SCORE
 INPUT_NAME = "images"
 HEADER_LENGTH = "inference-header-content-length"  # the name of the HTTP header with the length of the JSON part
 EXTENSIONS = ["binary_tensor_data", "classification"]
-SEE_DOCS = "see `Inputs and outputs` in docs/onnx.md#onnx-reference"
+SEE_DOCS = "see docs/onnx.md#inputs-and-outputs"
 
 Tensor = TypeVar("Tensor")
 
