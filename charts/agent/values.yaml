@@ -48,8 +48,8 @@ data:
   # ignored.
   labels: {}
   # The manifest's columns for consent, with the values that mean yes, such as {consent: 'yes'}. Any other answer
-  # excludes all of that patient's images: see docs/consent-and-withdrawal.md#consent-in-the-manifest. Helm's --set-json replaces the
-  # table, so use --set-string.
+  # excludes all of that patient's images. Helm's --set-json replaces the table, so use --set-string. See
+  # docs/consent-and-withdrawal.md#consent-in-the-manifest.
   consent: {}
   # Chooses the manifest's rows with these values, such as {Frontal/Lateral: Frontal}. With study-level labels,
   # SeriesDescription selects the series. Do not use it for consent.
@@ -70,9 +70,8 @@ data:
   # Fraction of the training images held out to select the epoch, unless the data define splits. Only a hospital without
   # a test split holds them out.
   validation: 0.15
-  # Fraction of the patients held out from all training to evaluate releases, unless the data define splits. A class
-  # that would have fewer than 5 test patients keeps all for training. A large hospital holds out only what the report
-  # needs.
+  # Fraction of the patients held out from all training to evaluate releases, unless the data define splits. See
+  # docs/prepare-the-data.md#splits.
   test: 0.2
   # Fraction of unreadable images above which the agent stops.
   maxCorrupt: 0.05
@@ -113,13 +112,12 @@ base: ""
 
 # How the base model is fine-tuned.
 training:
-  # Passes over the training images. 0 uses the base model's default, with extra passes if the dataset is too small to
-  # reach the base model's minimum number of steps.
+  # Passes over the training images. 0 follows the base model's recipe.
   epochs: 0
   # Images per step, summed over all GPUs. A case counts as at most four images.
   batchSize: 16
-  # Peak learning rate of AdamW. 0 uses the base model's default. Values above 0.001 are rejected, because the vectors
-  # would no longer merge well. The base model may cap the rate at a lower limit.
+  # Peak learning rate of AdamW. 0 follows the base model's recipe. At most 0.001, or the recipe's lower limit: a higher
+  # rate gives vectors that merge badly.
   learningRate: 0
   # Weight decay of AdamW. Not applied to biases and normalization layers.
   weightDecay: 0.01
@@ -156,8 +154,8 @@ evaluation:
 
 # Limits on what uploads reveal.
 privacy:
-  # Maximum distance of a merged model from the base model, less its noise, as a multiple of that of this hospital's own
-  # model. Honest models stay below it, unless this hospital learnt far less than others.
+  # The agent declines a merged model that is this many times as far from the base model as its own model. Noise does
+  # not count. Honest models stay below it, unless this hospital learnt far less than others.
   maxUpdateNormRatio: 10
   # Least noise on a vector, as a share of the weights, such as 0.08. If the base model's recipe has less, the agent
   # does not train. By default 0.08 for DINOv2-S, and otherwise the level that was measured for the base model.

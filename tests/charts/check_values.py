@@ -105,7 +105,9 @@ def insert_settings(text: str, schema: Json, group: str, kind: type[BaseModel], 
         if null:  # Helm drops a value of null, so "" stands for it
             default = '""'
             constraints["pattern"] = f"^$|{constraints['pattern']}"
-        lines += textwrap.fill(description, 120, initial_indent="  # ", subsequent_indent="  # ")
+        lines += textwrap.fill(
+            description, 120, initial_indent="  # ", subsequent_indent="  # ", break_on_hyphens=False
+        )
         lines += f"\n  {to_camel(name)}: {default}\n"
         schema["properties"][group]["properties"][to_camel(name)] = constraints
     pattern = rf"^({group}:\n(?:  .*\n)*?)(?:  #.*\n)*  {to_camel(first)}:.*\n(?:  .*\n)*"
