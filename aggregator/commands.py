@@ -11,7 +11,9 @@ import typer
 
 from datavector.commands.groups import (
     AGGREGATOR_PANEL,
+    START_PANEL,
     ConfigOption,
+    OutputOption,
     SetOption,
     app,
     base_app,
@@ -19,6 +21,40 @@ from datavector.commands.groups import (
 )
 from datavector.errors import UsageError
 from datavector.utils.console import print_line
+
+
+@app.command(rich_help_panel=START_PANEL)
+def init(
+    base: Annotated[Path, typer.Option(help="Base model folder, from `datavector base create`.")],
+    address: Annotated[str, typer.Option(metavar="HOST:PORT", help="Where hospitals reach the aggregator.")],
+    hospitals: Annotated[
+        list[str],
+        typer.Option(
+            "--hospital",
+            metavar="NAME[=IMAGES]",
+            help="A hospital, and its manifest or image folder; repeat it for each. IMAGES is a path at that hospital, "
+            "by default images.csv beside its agent.toml. With --trial, it is a path on this machine.",
+        ),
+    ],
+    output: OutputOption = Path("study"),
+    name: Annotated[str, typer.Option(help="Name of the merge policy, and so of the model.")] = "study",
+    purpose: Annotated[str, typer.Option(help="What the model is for; its reports state this.")] = "",
+    trial: Annotated[
+        bool, typer.Option("--trial", help="Also create the hospitals' private keys, to run everything here.")
+    ] = False,
+) -> None:
+    """Write a study's start kit: a CA, and a folder with settings for the aggregator and for each hospital."""
+    from aggregator.embedded.start_kit import write_start_kit
+    from datavector.utils.fs import sha256_file
+
+    names = write_start_kit(output, base, address, hospitals, name=name, purpose=purpose, is_trial=trial)
+    typer.echo(f"{output / 'certs'}: the CA; keep it off the aggregator's server")
+    typer.echo(f"{output / 'aggregator'}: the aggregator's settings, policy, base model and keys")
+    keys = "with a private key for this trial" if trial else "without a key; it runs `datavector certs request` there"
+    for hospital in names:
+        typer.echo(f"{output / hospital}: the hospital's settings, {keys}")
+    if not trial:
+        typer.echo(f"the fingerprint of ca.crt, to verify by telephone: {sha256_file(output / 'certs' / 'ca.crt')}")
 
 
 @app.command(rich_help_panel=AGGREGATOR_PANEL)

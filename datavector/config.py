@@ -172,6 +172,23 @@ def read_state_path(file: Path) -> Path:
     return Path("datavector-state")
 
 
+def write_toml(path: Path, content: Mapping[str, Any]) -> None:
+    """Write settings with at most one level of tables. Paths become relative to the file."""
+
+    def format_setting(name: str, value: Any) -> str:
+        if isinstance(value, Path):
+            value = os.path.relpath(value, path.parent)
+        return f"{name} = {json.dumps(value, ensure_ascii=False)}"  # JSON's strings, numbers and lists are valid TOML
+
+    lines = [format_setting(name, value) for name, value in content.items() if not isinstance(value, Mapping)]
+    for table_name, table in content.items():
+        if isinstance(table, Mapping):
+            lines += ["", f"[{table_name}]"]
+            lines += [format_setting(name, value) for name, value in table.items()]
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text("\n".join(lines) + "\n", encoding="utf-8")
+
+
 def _read_file(file: Path) -> dict[str, Any]:
     try:
         return tomllib.loads(read_text(file))

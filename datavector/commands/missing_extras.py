@@ -13,7 +13,7 @@ _COMMANDS_BY_EXTRA = {
     "pacs": ("results",),
     "agent": ("agent", "check", "evaluate", "patient"),
     "aggregator": (
-        "aggregator", "accept", "approve", "backup", "base import", "restore", "retry", "status", "unblock",
+        "aggregator", "accept", "approve", "backup", "base import", "init", "restore", "retry", "status", "unblock",
     ),
     "base": ("base",),
     "client": ("certs", "lineage", "rejoin", "relay", "release", "withdraw"),

@@ -69,6 +69,14 @@ class AgentValues:
         return "# Values of the chart datavector-agent, written by `datavector certs sign`.\n" + "".join(lines)
 
 
+def split_address(address: str) -> tuple[str, int]:
+    """Return the host, without brackets, and the port of the option --address."""
+    host, _, port = address.rpartition(":")
+    if not _ADDRESS.fullmatch(address) or int(port) > 65535:
+        raise UsageError(f"--address {address!r} is malformed", remedy=f"write it like merge.example.org:{PORT}")
+    return host.strip("[]"), int(port)
+
+
 def default_address(server_names: Sequence[str]) -> str:
     """Guess the address that hospitals connect to from the aggregator's server names; empty if there are none.
 

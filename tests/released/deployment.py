@@ -12,8 +12,8 @@ from typing import Any
 
 from aggregator.embedded.registry import REGISTRY_FILE
 from aggregator.store.files import Store
-from datavector.apps.demo.deployment import write_toml
 from datavector.apps.pacs.settings import ArchiveSettings
+from datavector.config import write_toml
 from devcluster.pages import page
 from devcluster.ports import free_port
 from tests.harness.forking import start

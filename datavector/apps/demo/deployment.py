@@ -5,7 +5,6 @@ Tests: tests/integration/test_demo.py.
 
 from __future__ import annotations
 
-import json
 import os
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -15,10 +14,12 @@ from typing import Any
 
 from agent.identity import Identity
 from agent.state_folder import AGENT, StateFolder
+from aggregator.embedded.start_kit import StartKit
 from aggregator.resources.update import UpdateStatus
 from aggregator.resources.version import Phase
 from aggregator.store.inbox import View
 from datavector.apps.demo.processes import Process, running
+from datavector.config import write_toml
 from datavector.errors import DataError, DataVectorError, NotReady
 from datavector.utils.cpu_memory import available_cores
 from datavector.utils.fs import claim_folder
@@ -35,57 +36,28 @@ class LocalDeployment:
     """Starts the processes. Each has its files in `folder/<name>/`, and its log in `folder/<name>.log`.
 
     Attributes:
-        certificates: the folder with all certificates and keys.
+        kit: writes their files.
         address: the aggregator's host:port, once it runs.
     """
 
     def __init__(self, folder: Path, certificates: Path) -> None:
         self.folder = folder
-        self.certificates = certificates
+        self.kit = StartKit(folder, certificates, is_trial=True)
         self.address = ""
 
     @contextmanager
     def aggregator(self, base: Path, policy: Mapping[str, Any]) -> Iterator[Path]:
         """Run an aggregator on a free loopback port while the block runs. Yields the folder of its store."""
-        folder = self.folder / "aggregator"
-        folder.mkdir(parents=True, exist_ok=True)
-        (folder / "policy.yaml").write_text(json.dumps(policy, indent=2), encoding="utf-8")  # JSON is also YAML
-        write_toml(
-            folder / "aggregator.toml",
-            {
-                "store": folder / "store",
-                "policy": folder / "policy.yaml",
-                "base": base,
-                "listen": "127.0.0.1:0",
-                "tls": self.tls("aggregator"),
-                "signing": {
-                    "certificate": self.certificates / "releases.crt",
-                    "key": self.certificates / "releases.key",
-                },
-                "limits": {"poll_seconds": 1},
-            },
-        )
+        config = self.kit.write_aggregator(base, policy, listen="127.0.0.1:0")
         log = self.log("aggregator")
-        with running(["aggregator", "--config", str(folder / "aggregator.toml")], log, available_cores()) as process:
+        with running(["aggregator", "--config", str(config)], log, available_cores()) as process:
             self.address = _wait_for_address(process, log)
-            yield folder / "store"
+            yield config.parent / "store"
 
-    def write_agent(self, hospital: str, data: Path, settings: Mapping[str, Any], about: Mapping[str, str]) -> None:
-        """Write a hospital's agent.toml, and the about.toml that describes its images."""
-        folder = self.folder / hospital
-        write_toml(folder / "about.toml", about)
-        write_toml(
-            folder / "agent.toml",
-            {
-                "hospital": hospital,
-                "aggregator": self.address,
-                "state": self.state_folder(hospital),
-                "datasheet": folder / "about.toml",
-                "tls": self.tls(hospital),
-                "data": {"path": data},
-                **settings,
-            },
-        )
+    def write_agent(self, hospital: str, manifest: str, settings: Mapping[str, Any], about: Mapping[str, str]) -> None:
+        """Write a hospital's folder, with the about.toml that describes its images."""
+        write_toml(self.folder / hospital / "about.toml", about)
+        self.kit.write_hospital(hospital, self.address, manifest, datasheet="about.toml", **settings)
 
     def fix_noise(self, hospital: str, seed: int) -> None:
         """Make the noise on a hospital's vectors follow from the seed. It then hides nothing, but runs repeat."""
@@ -138,13 +110,6 @@ class LocalDeployment:
     def log(self, name: str) -> Path:
         return self.folder / f"{name}.log"
 
-    def tls(self, name: str) -> dict[str, Path]:
-        return {
-            "certificate": self.certificates / f"{name}.crt",
-            "key": self.certificates / f"{name}.key",
-            "ca": self.certificates / "ca.crt",
-        }
-
 
 def wait_for_update(store: Path, has_advanced: Callable[[UpdateStatus], bool]) -> UpdateStatus:
     """Wait until `has_advanced` is true of the policy's update, and return its status.
@@ -170,23 +135,6 @@ def wait_for_update(store: Path, has_advanced: Callable[[UpdateStatus], bool]) -
         if time.monotonic() > deadline:
             raise NotReady(f"the update is stuck: {policy.status.waiting_for}", remedy="see the aggregator's log")
         time.sleep(POLL_SECONDS)
-
-
-def write_toml(path: Path, content: Mapping[str, Any]) -> None:
-    """Write settings with at most one level of tables. Paths become relative to the file."""
-
-    def format_setting(name: str, value: Any) -> str:
-        if isinstance(value, Path):
-            value = os.path.relpath(value, path.parent)
-        return f"{name} = {json.dumps(value, ensure_ascii=False)}"  # JSON's strings, numbers and lists are valid TOML
-
-    lines = [format_setting(name, value) for name, value in content.items() if not isinstance(value, Mapping)]
-    for table_name, table in content.items():
-        if isinstance(table, Mapping):
-            lines += ["", f"[{table_name}]"]
-            lines += [format_setting(name, value) for name, value in table.items()]
-    path.parent.mkdir(parents=True, exist_ok=True)
-    path.write_text("\n".join(lines) + "\n", encoding="utf-8")
 
 
 def _wait_for_address(process: Process, log: Path) -> str:

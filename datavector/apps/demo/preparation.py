@@ -1,12 +1,12 @@
-"""What the aggregator's team prepares before hospitals train: the base model, certificates and the merge policy."""
+"""What the aggregator's team prepares before hospitals train: the base model and the merge policy."""
 
 from __future__ import annotations
 
 import io
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from contextlib import redirect_stdout
-from pathlib import Path
 
+from aggregator.embedded.start_kit import policy_document
 from datavector.apps.demo.options import DemoOptions
 from datavector.apps.demo.sources import DemoImages
 from datavector.apps.demo.steps import print_detail
@@ -18,7 +18,6 @@ from datavector.base_creation.create_and_warm_start import create_and_warm_start
 from datavector.base_creation.pretrained import find_weights
 from datavector.data.index.manifest import write_manifest
 from datavector.errors import BaseModelError
-from datavector.pki.authority import init_authority, issue_aggregator, issue_hospital, issue_releases
 
 SYNTHETIC_INPUT_PIXELS = 56  # DINOv2 then sees 16 patches instead of 256
 PURPOSE = "A demonstration on one machine, not for use with patients."
@@ -69,16 +68,6 @@ def _default_architecture() -> str:
     return DEFAULT
 
 
-def issue_certificates(folder: Path, hospitals: Iterable[str]) -> None:
-    """Create a CA, and certificates for the aggregator, its releases and the hospitals."""
-    init_authority(folder)
-    issue_aggregator(folder, server_names=["localhost", "127.0.0.1"])
-    issue_releases(folder)
-    for hospital in hospitals:
-        issue_hospital(folder, hospital)
-    print_detail(f"Created a CA and certificates for the aggregator and the hospitals in {folder}")
-
-
 def merge_policy(options: DemoOptions, base: BaseModelFolder, hospitals: Sequence[str]) -> dict[str, object]:
     """Return the aggregator's MergePolicy."""
     about = {"purpose": PURPOSE}
@@ -88,14 +77,4 @@ def merge_policy(options: DemoOptions, base: BaseModelFolder, hospitals: Sequenc
             "critical": "melanoma",
             "site": "synthetic, like those of the hospitals",
         }
-    return {
-        "apiVersion": "datavector.dev/v1alpha1",
-        "kind": "MergePolicy",
-        "metadata": {"name": "demo"},
-        "spec": {
-            "baseModelRef": base.name,
-            "expectedMembers": hospitals,
-            "about": about,
-            "method": {"name": options.method},
-        },
-    }
+    return policy_document("demo", base.name, hospitals, about=about, method={"name": options.method})

@@ -93,7 +93,7 @@ def divide_manifest(
     try:
         rows = read_manifest(path, options)
     except UnreadConsent as error:
-        error.remedy = "the demo reads no consent: use `datavector simulate`, or --ignore-column if nobody refuses"
+        error.remedy = "the demo reads no consent: use `datavector simulate`, or --ignore-column if nobody objects"
         raise
     spellings = Spellings.most_frequent(record.label for record, _ in rows)
     masks = find_masks([record.path for record, _ in rows], print_line)

@@ -63,12 +63,13 @@ def run_demo(options: DemoOptions, user_images: DemoImages | None) -> None:
         images = user_images or _generate_images(options)
         _print_division(images)
     hospitals = list(images.hospitals)
+    deployment = LocalDeployment(output / "sites", output / "certs")
 
     with steps.run(Step.BASE_MODEL, "Preparing the base model and certificates"):
         base = preparation.create_base_model(options, images)
-        preparation.issue_certificates(output / "certs", hospitals)
+        deployment.kit.write_authority(hospitals)
+        print_detail(f"Created a CA and certificates for the aggregator and the hospitals in {output / 'certs'}")
 
-    deployment = LocalDeployment(output / "sites", output / "certs")
     with deployment.aggregator(base.path, preparation.merge_policy(options, base, hospitals)) as store_folder:
         consortium = Consortium(options, deployment, Store(store_folder, read_only=True))
         with steps.run(Step.TRAINING, f"Local training, {format_count(options.epochs, 'epoch')}"):
@@ -133,7 +134,7 @@ class Consortium:
         for hospital in hospitals:
             manifest = self.deployment.folder / hospital / "manifest.csv"
             write_manifest(manifest, images.hospitals[hospital], folder=options.output)
-            self.deployment.write_agent(hospital, manifest, settings, about)
+            self.deployment.write_agent(hospital, manifest.name, settings, about)
             if options.data is None:
                 self.deployment.fix_noise(hospital, options.seed)
         self._connect(hospitals)

@@ -8,7 +8,7 @@ import pytest
 
 from agent.settings import Training
 from agent.transport.disclosure_ledger import EntryKind
-from datavector.apps.demo.deployment import write_toml
+from datavector.config import write_toml
 from datavector.errors import AlreadyWithdrawn, DataVectorError
 from datavector.release.personalised import is_personalised, release_of
 from tests.integration.processes import Process

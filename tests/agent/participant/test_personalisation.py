@@ -19,7 +19,7 @@ from agent.releases.fetch import fetch_release
 from agent.releases.personalised_folder import PersonalisedFolder
 from agent.settings import Training
 from agent.transport.disclosure_ledger import EntryKind
-from datavector.apps.demo.deployment import write_toml
+from datavector.config import write_toml
 from datavector.errors import DataVectorError
 from datavector.pki.authority import issue_hospital
 from datavector.release import DESCRIPTION_FILE, REPORT_FILE

@@ -1,0 +1,174 @@
+"""The start kit: the files of a consortium with a standalone aggregator, for `datavector init` and the demo.
+
+    certs/        the CA, as `certs init` writes it
+    aggregator/   aggregator.toml, policy.yaml, base/, certs/
+    north/        agent.toml, certs/
+
+The aggregator's folder and each hospital's can be moved to another machine. None of them has the CA's key.
+
+Tests: tests/aggregator/embedded/test_start_kit.py, tests/integration/test_guides.py.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import yaml
+from pydantic import ValidationError
+
+from aggregator.resources.policy import MergePolicy
+from datavector.artifacts.base_model import BaseModelFolder
+from datavector.config import write_toml
+from datavector.errors import UsageError
+from datavector.pki.authority import (
+    init_authority,
+    issue_aggregator,
+    issue_hospital,
+    issue_releases,
+    validate_server_names,
+)
+from datavector.pki.certificate import AGGREGATOR, RELEASES, validate_name
+from datavector.pki.helm_values import LOOPBACK_NAMES, split_address
+from datavector.release.card_fields import MAX_STATEMENT_CHARS
+from datavector.utils.fs import atomic_write, is_empty_folder
+
+CERTS = "certs"
+DEFAULT_MANIFEST = "images.csv"
+TRIAL_PURPOSE = "A trial on one machine, not for use with patients."
+
+
+@dataclass(frozen=True)
+class StartKit:
+    """Writes the parts of a start kit into `folder`.
+
+    Attributes:
+        authority: the CA's folder.
+        is_trial: everything runs on this machine. The kit then has the hospitals' keys, and agents poll every second.
+    """
+
+    folder: Path
+    authority: Path
+    is_trial: bool
+
+    def write_authority(self, hospitals: Iterable[str], host: str = "localhost") -> None:
+        """Create the CA, and certificates for the aggregator at `host`, its releases, and a trial's hospitals."""
+        init_authority(self.authority)
+        issue_aggregator(self.authority, server_names=[*dict.fromkeys([*LOOPBACK_NAMES, host])])
+        issue_releases(self.authority)
+        if self.is_trial:
+            for hospital in hospitals:
+                issue_hospital(self.authority, hospital)
+
+    def write_aggregator(self, base: Path, policy: Mapping[str, Any], listen: str) -> Path:
+        """Write the aggregator's folder, and return the path of its settings."""
+        folder = self.folder / AGGREGATOR
+        _copy(filter(Path.is_file, base.iterdir()), folder / "base")
+        _copy([self.authority / "ca.crt", *self._key_pair(AGGREGATOR), *self._key_pair(RELEASES)], folder / CERTS)
+        (folder / "policy.yaml").write_text(yaml.safe_dump(dict(policy), sort_keys=False), encoding="utf-8")
+        settings: dict[str, Any] = {"store": "store", "policy": "policy.yaml", "base": "base", "listen": listen}
+        settings["tls"] = _key_settings(AGGREGATOR) | {"ca": f"{CERTS}/ca.crt"}
+        settings["signing"] = _key_settings(RELEASES)
+        if self.is_trial:
+            settings["limits"] = {"poll_seconds": 1}
+        write_toml(folder / "aggregator.toml", settings)
+        return folder / "aggregator.toml"
+
+    def write_hospital(self, hospital: str, address: str, images: str, **other_settings: Any) -> None:
+        """Write a hospital's folder. A relative path in `images` starts at that folder."""
+        folder = self.folder / hospital
+        _copy([self.authority / "ca.crt", *(self._key_pair(hospital) if self.is_trial else ())], folder / CERTS)
+        settings: dict[str, Any] = {"hospital": hospital, "aggregator": address, "state": "state"}
+        settings["tls"] = _key_settings(hospital) | {"ca": f"{CERTS}/ca.crt"}
+        settings["data"] = {"path": images}
+        write_toml(folder / "agent.toml", settings | other_settings)
+
+    def _key_pair(self, name: str) -> tuple[Path, Path]:
+        return self.authority / f"{name}.crt", self.authority / f"{name}.key"
+
+
+def policy_document(name: str, base_name: str, hospitals: Iterable[str], **spec: Any) -> dict[str, Any]:
+    """Return a MergePolicy that waits for these hospitals. `spec` has its further fields."""
+    return {
+        "apiVersion": "datavector.dev/v1alpha1",
+        "kind": "MergePolicy",
+        "metadata": {"name": name},
+        "spec": {"baseModelRef": base_name, "expectedMembers": [*hospitals], **spec},
+    }
+
+
+def write_start_kit(
+    folder: Path, base: Path, address: str, hospitals: Sequence[str], *, name: str, purpose: str, is_trial: bool
+) -> list[str]:
+    """Write a start kit into a new or empty folder, and return the hospitals' names. Wrong arguments write nothing.
+
+    Args:
+        address: the aggregator's host:port, as hospitals reach it.
+        hospitals: each as NAME or NAME=IMAGES.
+        name: the policy's name.
+    """
+    if folder.exists() and not is_empty_folder(folder):
+        raise UsageError(f"{folder} exists, and is not an empty folder", remedy="give another folder with --output")
+    host, port = split_address(address)
+    validate_server_names([host])
+    images_by_hospital = _parse_hospitals(hospitals, is_trial=is_trial)
+    about = {"purpose": purpose or (TRIAL_PURPOSE if is_trial else "")}
+    policy = policy_document(name, BaseModelFolder.load(base).name, images_by_hospital, about=about)
+    try:
+        MergePolicy.parse(policy)
+    except ValidationError as error:
+        raise UsageError(
+            f"the policy's {error.errors()[0]['loc'][-1]} is invalid",
+            remedy="give --name up to 52 lower-case letters, digits and inner hyphens, and --purpose up to "
+            f"{MAX_STATEMENT_CHARS} characters",
+        ) from error
+
+    kit = StartKit(folder, folder / CERTS, is_trial)
+    kit.write_authority(images_by_hospital, host)
+    kit.write_aggregator(base, policy, f"{_interface(host)}:{port}")
+    for hospital, images in images_by_hospital.items():
+        kit.write_hospital(hospital, address, images)
+    return [*images_by_hospital]
+
+
+def _parse_hospitals(arguments: Sequence[str], *, is_trial: bool) -> dict[str, str]:
+    """Return each hospital's `data.path`. Only a trial's images are on this machine."""
+    images_by_hospital = {}
+    for argument in arguments:
+        hospital, _, images = argument.partition("=")
+        validate_name(hospital)
+        if hospital == CERTS or hospital in images_by_hospital:
+            raise UsageError(f"the kit already has a folder {hospital!r}", remedy="give that hospital another name")
+        if is_trial and images:
+            if not Path(images).exists():
+                raise UsageError(f"{images} does not exist", remedy=f"give the manifest or image folder of {hospital}")
+            images = str(Path(images).absolute())
+        if not images.isprintable():
+            raise UsageError(f"the path {images!r} has an unprintable character", remedy="rename the file or folder")
+        images_by_hospital[hospital] = images or DEFAULT_MANIFEST
+    if len(images_by_hospital) < 2:
+        raise UsageError("a merge needs at least two hospitals", remedy="repeat --hospital for each of them")
+    return images_by_hospital
+
+
+def _interface(host: str) -> str:
+    """Return the address to listen on. An aggregator with a loopback address is not open to other machines."""
+    if host in LOOPBACK_NAMES:
+        return "127.0.0.1"
+    if host == "::1":
+        return "[::1]"
+    return "[::]" if ":" in host else "0.0.0.0"  # noqa: S104
+
+
+def _key_settings(name: str) -> dict[str, str]:
+    return {"certificate": f"{CERTS}/{name}.crt", "key": f"{CERTS}/{name}.key"}
+
+
+def _copy(files: Iterable[Path], folder: Path) -> None:
+    """Copy files with their modes, as keys and the reference set are private."""
+    for file in files:
+        with file.open("rb") as source, atomic_write(folder / file.name, mode=file.stat().st_mode & 0o777) as copy:
+            shutil.copyfileobj(source, copy)
