@@ -208,27 +208,33 @@ def test_onnx_guide_leads_from_the_aggregator_to_a_decision_and_a_refusal(clone,
     assert blocks(refusal) == [("text", reader.type("! python decide.py 2>&1"))]
 
 
-def test_standalone_aggregator_and_two_agents_reach_the_final_model(clone, reader):
-    demo = clone / "demo-out"
-    for image in demo.glob("images/train/*/hospital-5-*"):
-        folder = reader.folder / "reference" / image.parent.name
-        folder.mkdir(parents=True, exist_ok=True)
-        shutil.copy(image, folder)
-    port = free_port()
-    replacements = {"--name lesions": f"--name lesions {TINY} 56", ":8443": f":{port}"}
-    setup, waiting = page("docs/run-a-study.md", replacements).split("\n## Wait for the final model\n")
+def test_study_leads_from_manifests_to_a_served_model_a_decision_and_an_erasure(reader):
+    synthesise(reader.folder / "images", hospitals=4, images=150, test_images=5, size=56)
+    write_study_manifests(reader.folder)
+    (program,) = (text for _, text in blocks(page("docs/onnx.md")) if text.startswith("# decide.py"))
+    (reader.folder / "decide.py").write_text(program)
+    replacements = {"--size": TINY, ":8443": f":{free_port()}", ":8000": f":{free_port()}"}
+    trial, _ = page("docs/run-a-study.md", replacements).split("\n## With real hospitals\n")
+    until_served, erasure = trial.split("\n## 8. ")
+    assert len([*steps(trial.partition("\n## 7. ")[0])]) < 12, "with the installation, twelve commands at most"
 
-    assert [*reader.follow(setup)] == []
-    for hospital in ("north", "south"):
-        reader.type(f"cd {hospital}")
-        copy_manifest(demo / "sites" / hospital / "manifest.csv", reader.folder)
-        start_agent(reader, hospital, f"localhost:{port}")
-        reader.type("cd ..")
-    assert_samples_are_printed(waiting, reader)
+    assert_samples_are_printed(until_served, reader)
+    assert "east, north, south (generation 1)" in reader.type("datavector status --store study/aggregator/store")
+    decisions = re.findall(r"(?m)^(\w+) (?:positive|indeterminate|negative)$", reader.type("python decide.py"))
+    assert sorted(decisions) == sorted(LABELS)
 
-    status = reader.type("datavector status --store store")
-    assert re.search(r"north, south \(generation 1\)", status), status
-    assert "store is saved as of" in reader.type("datavector backup --store store --to backup")
+    assert_samples_are_printed(erasure, reader)
+    assert "the patient is erased" in reader.type("datavector patient show p17 --config study/north/agent.toml")
+    assert "store is saved as of" in reader.type("datavector backup --store study/aggregator/store --to backup")
+
+
+def write_study_manifests(folder) -> None:
+    """Deal the synthetic images to the manifests of "Run a study". Each is a patient's only image; north has p17."""
+    images = sorted(folder.glob("images/train/*/*.jpg"))
+    for first, name in enumerate(("reference", "north", "south", "east")):
+        rows = [f"{images[n].relative_to(folder)},{images[n].parent.name},p{n}" for n in range(first, len(images), 4)]
+        (folder / f"{name}.csv").write_text("\n".join(["file,label,patient", *rows]))
+    shutil.copy(images[0], folder / "image.jpg")
 
 
 def test_hospital_evaluates_a_release_and_serves_its_personalised_model_until_a_revocation(clone, reader):
