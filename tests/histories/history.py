@@ -76,7 +76,10 @@ class History:
             self.spoil_job,
         ]
         for _ in range(EVENTS):
-            consortium.run(self.random.choice(PAUSES))
+            pause = self.random.choice(PAUSES)
+            for name in consortium.agents if pause >= DAY else ():  # an agent that waits for this polls every minute
+                self._repeat_forgotten(name)
+            consortium.run(pause)
             self.served.append(sorted(served_patients(consortium)))
             event, hospital = self.random.choice(events), self.random.choice([*consortium.agents])
             print(f"{consortium.now:%j %H:%M} --- {event.__name__} {hospital}")
@@ -120,7 +123,7 @@ class History:
             self._earlier[hospital, patient] = {*consortium.sent[hospital]}
 
     def erase_and_restore_agent(self, hospital: str) -> None:
-        """The agent's backup is older than an erasure. A person repeats that at the next one, or at the end."""
+        """The agent's backup is older than an erasure. A person repeats that before the next one, or within a day."""
         if self.consortium.sent[hospital] and hospital not in self._departed:
             backup = self.consortium.back_up_agent(hospital)
             self.erase(hospital)
