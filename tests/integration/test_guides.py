@@ -205,7 +205,7 @@ def test_onnx_guide_leads_from_the_aggregator_to_a_decision_and_a_refusal(clone,
     assert_samples_are_printed(decision, reader)
 
     Image.open(demo / "report.png").convert("RGB").save(reader.folder / "image.jpg")
-    assert blocks(refusal) == [("text", reader.type("! python decide.py 2>&1"))]
+    assert blocks(refusal.split("\n## 5. ")[0]) == [("text", reader.type("! python decide.py 2>&1"))]
 
 
 def test_study_leads_from_manifests_to_a_served_model_a_decision_and_an_erasure(reader):
