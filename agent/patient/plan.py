@@ -72,6 +72,11 @@ class Plan:
             self.requests = [self._request]
         for number, answer in enumerate(self.answers, 1):
             self._add_patient(number, answer)
+        if order.repeats and self.unseen:  # a mistyped ID must not let the agent use the forgotten patient again
+            raise DataError(
+                f"the agent has never seen ID number {self.unseen[0]} beside an image, so nothing is recorded",
+                remedy=f"check its spelling; if it is the ID that was erased, add {UNKNOWN_ID}",
+            )
         unlisted = unlisted_uploads(self._holders, self.requests)
         if unlisted or new.patients or new.models:
             new.patients.update(*map(lookup.digests, order.patients))
@@ -101,7 +106,8 @@ class Plan:
             self._request.patients |= exclusion.named
             lookup.record.exclusions.append(exclusion)
         is_doubtful = any(doubt != SPELLING_USED for doubt in answer.doubts)
-        if not (answer.is_seen or order.images or (is_doubtful and UNKNOWN_ID in order.options)):
+        is_accepted = UNKNOWN_ID in order.options and bool(is_doubtful or order.repeats)
+        if not (answer.is_seen or order.images or is_accepted):
             self.unseen.append(number)
             return
         findings = [lookup.find(exclusion.ids | exclusion.named, exclusion.images)]

@@ -429,6 +429,23 @@ def test_unseen_id_is_excluded_but_the_command_fails_until_an_image_names_the_pa
     assert (missing(alone, "merged"), answer(alone, old).is_erased) == ("", True)
 
 
+def test_mistyped_id_does_not_repeat_a_forgotten_erasure(alone):
+    state = alone.agent.state
+    backup = back_up(state)
+    erase(alone, pick(alone))
+    (request,) = requests(alone)
+    restore(state, backup)
+    alone.restart()
+    alone.run(1)
+    with pytest.raises(DataError, match="nothing is recorded"):
+        erase(alone, "mistyped", repeats=request.name)
+    with pytest.raises(ErasureForgotten):
+        alone.run_once()
+    erase(alone, "never exported", repeats=request.name, options=[UNKNOWN_ID])
+    alone.restart()
+    alone.run_once()
+
+
 def test_images_without_ids_are_named_by_their_files(hospital, trainings):
     north = hospital("north")
     north.run(1)
