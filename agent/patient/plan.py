@@ -123,8 +123,10 @@ class Plan:
         """Whether the order says more of a patient than an earlier erasure has."""
         options = {option for erasure in answer.erasures for option in erasure.options}
         has_new_option = UNKNOWN_ID in self.order.options and UNKNOWN_ID not in options
+        recorded = {request.name for request in self.lookup.requests}  # a killed command may have left no request
         is_covered = any(
-            earlier.ids & exclusion.named
+            earlier.erasure in recorded
+            and earlier.ids & exclusion.named
             and earlier.images >= exclusion.images
             and earlier.spellings >= exclusion.spellings
             for earlier in self.lookup.exclusions(answer.id)

@@ -89,6 +89,9 @@ def _describe_finding(finding: Finding, nothing: str) -> Iterator[str]:
 
 def _next_steps(answer: Answer) -> Iterator[str]:
     finding = answer.patient
+    if answer.is_erased and not answer.erasures:
+        yield "the patient is excluded, but no withdrawal is requested: run `datavector patient erase` again"
+        return
     if answer.is_erased:
         is_complete = all(erasure.is_complete for erasure in answer.erasures)
         yield "delete the copies that are left to people" if is_complete else "see what is still to come, and ask again"

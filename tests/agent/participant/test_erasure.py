@@ -26,6 +26,7 @@ from agent.patient.plan import Order
 from agent.patient.readmit import readmit_patient
 from agent.patient.request import OTHER_PERSON, UNKNOWN_ID, ErasureRequest, read_erasures
 from agent.patient.scheduling import keep_deadlines, unconfirmed_deadline
+from agent.patient.show import show_patients
 from agent.state_folder import AGENT, StateFolder
 from agent.training.retraining import retrain
 from agent.transport import disclosure_ledger
@@ -444,6 +445,18 @@ def test_mistyped_id_does_not_repeat_a_forgotten_erasure(alone):
     erase(alone, "never exported", repeats=request.name, options=[UNKNOWN_ID])
     alone.restart()
     alone.run_once()
+
+
+def test_command_that_is_killed_before_its_request_is_repeated_in_full(alone, capsys):
+    add_patient(alone, "newcomer")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(ErasureRequest, "record", Mock(side_effect=KeyboardInterrupt))
+        with pytest.raises(KeyboardInterrupt):
+            erase(alone, "newcomer")
+    show_patients(alone.agent.settings, ["newcomer"], as_json=False)
+    assert "run `datavector patient erase` again" in capsys.readouterr().out
+    erase(alone, "newcomer")
+    assert [bool(erasure.received) for erasure in answer(alone, "newcomer").erasures] == [True]
 
 
 def test_images_without_ids_are_named_by_their_files(hospital, trainings):
