@@ -44,6 +44,7 @@ from agent.consent.samples import Sample, list_records
 from agent.data.patient_record import PatientRecord, Use, editing_record, record_upload
 from agent.data.splits import assign_splits
 from agent.data.training_history import TrainingHistory
+from agent.patient.exclusion import identify_copies
 from agent.settings import AgentSettings, Data
 from agent.state_folder import StateFolder
 from agent.transport.client import Client
@@ -343,7 +344,8 @@ class ConsentGuard:
             with atomic_write(state.manifest_marker) as file:
                 file.write(b"While this file exists, the agent does not read its images without a manifest.\n")
         with editing_record(state) as patients, review.files.serving_headers():
-            patients.add_patients(review.listed)
+            copies = identify_copies(review.current) if patients.exclusions else []
+            patients.add_patients([*review.listed, *copies])
             if not review.read_error:
                 patients.note_absences(review.listed)
         if stored.base and not review.read_error:

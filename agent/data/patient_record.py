@@ -24,7 +24,7 @@ from google.protobuf.message import Message
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from agent.data.pseudonyms import Pseudonyms
-from agent.patient.exclusion import Exclusion, Export, Person
+from agent.patient.exclusion import Exclusion, Export, Person, identify_copies
 from agent.patient.request import OTHER_PERSON, UNKNOWN_ID, ErasureRequest, read_erasures
 from agent.state_folder import StateFolder
 from agent.transport.disclosure_ledger import timestamp
@@ -182,9 +182,9 @@ class PatientRecord(BaseModel):
         """Return all of the hospital's identified images but those of erased patients."""
         if not self.exclusions:
             return images
-        export = self.add_patients(images.records)
+        export = self.add_patients([*images.records, *identify_copies(images)])
         people = {person for exclusion in self.exclusions for person in export.find(exclusion)}
-        erased = {record for person in people for record in person.records}
+        erased = {record for person in people for record in person.records}.intersection(images.records)
         notes = [f"Not used: {format_count(len(erased), images.classes.unit)} of erased patients."] * bool(erased)
         return replace(
             images, records=[record for record in images if record not in erased], notes=[*images.notes, *notes]

@@ -86,7 +86,7 @@ class PatientLookup:
         self.requests = read_erasures(state.ledger)
         self.uploads = list_uploads(state)
         self.record = record = PatientRecord.read(state)  # last, since a running agent writes it first
-        self.export = record.add_patients(listing.records)
+        self.export = record.add_patients([*listing.records, *listing.copies])
         if not listing.error:
             record.note_absences(listing.records)
         self._history = listing.history or TrainingHistory.read(state)

@@ -15,9 +15,10 @@ from dataclasses import dataclass, field
 import numpy as np
 from pydantic import BaseModel
 
-from datavector.data import ImageRecord, ImageRef
+from datavector.data import ImageDataset, ImageRecord, ImageRef
 from datavector.data.decode import read_images
-from datavector.data.image_identity import ANY_INPUT, MAX_EXPORTS
+from datavector.data.image_identity import ANY_INPUT, MAX_EXPORTS, KnownFiles
+from datavector.data.index.copies import CopyWarning
 from datavector.errors import UnreadableData
 
 
@@ -94,6 +95,12 @@ class Export:
         exclusion.ids.update(person.id for person in found if person.id)
         exclusion.images = seen - blanks
         return found
+
+
+def identify_copies(images: ImageDataset) -> list[ImageRecord]:
+    """Return the copies that objections have taken out of `images`. They may show an erased patient's other ID."""
+    copies = [record for note in images.notes if isinstance(note, CopyWarning) for record in note.records]
+    return KnownFiles().identify(copies, ANY_INPUT) if copies else []
 
 
 def _has_one_colour(image_ref: ImageRef) -> bool:

@@ -11,6 +11,7 @@ from agent.consent.roster import TRAINING_SPLITS, Roster
 from agent.consent.roster_state import Untrained
 from agent.data.splits import assign_splits
 from agent.data.training_history import TrainingHistory
+from agent.patient.exclusion import identify_copies
 from agent.runtime import last_policy
 from agent.settings import AgentSettings
 from agent.state_folder import StateFolder
@@ -34,7 +35,8 @@ class Listing:
 
     Attributes:
         records: those that the settings allow, with erased patients'.
-        images: these, and those that the settings leave out.
+        copies: those that are left out only as copies of an objector's.
+        images: all, also those that the settings leave out.
         cached_pixels: the digests of the images that the state folder may have decoded.
         has_removals: whether the next check will delete some of these.
         error: why the data cannot be read, if so.
@@ -43,6 +45,7 @@ class Listing:
     cached_pixels: Set[str]
     base: BaseModelFolder | None = None
     records: Sequence[ImageRecord] = ()
+    copies: Sequence[ImageRecord] = ()
     images: Sequence[ListedImage] = ()
     left_out_spellings: Mapping[str, Set[str]] = field(default_factory=dict)
     history: TrainingHistory | None = None
@@ -81,7 +84,15 @@ class Listing:
         ]
         doubts = [f"the IDs stand for {unit}, and a patient may have several"] if unit else []
         return Listing(
-            self.cached_pixels, base, review.listed, images, spellings, review.history, bool(review.excluded), doubts
+            self.cached_pixels,
+            base=base,
+            records=review.listed,
+            copies=identify_copies(review.current),
+            images=images,
+            left_out_spellings=spellings,
+            history=review.history,
+            has_removals=bool(review.excluded),
+            doubts=doubts,
         )
 
     def can_train(self, settings: AgentSettings, erased: Set[ImageRecord]) -> bool:

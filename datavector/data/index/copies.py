@@ -19,9 +19,10 @@ from datavector.utils.console import format_count
 
 
 class CopyWarning(WarningNote):
-    """Objections have excluded these `images` as copies of the objectors' own."""
+    """Objections have excluded these `images` as copies of the objectors' own. Each has one of the `records`."""
 
     images: Set[ImageRef]
+    records: Sequence[ImageRecord]
 
 
 def exclude_copies(
@@ -50,6 +51,12 @@ def exclude_copies(
         "one ID. Remove the copies before you delete the objector's rows or files."
     )
     warning.images = copies.keys()
+    warning.records = [
+        replace(record, path=file, frame=frame, extra_images=())
+        for record in records
+        for file, frame in record.image_refs
+        if (file, frame) in copies
+    ]
     add_note(warning)
     return kept
 

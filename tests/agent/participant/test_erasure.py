@@ -459,6 +459,26 @@ def test_command_that_is_killed_before_its_request_is_repeated_in_full(alone, ca
     assert [bool(erasure.received) for erasure in answer(alone, "newcomer").erasures] == [True]
 
 
+@pytest.mark.parametrize("is_later", [False, True], ids=["before the erasure", "after it"])
+def test_objection_does_not_hide_the_erased_patients_other_id(alone, trainings, is_later):
+    file, patient = find_patient(alone)
+    other_file = add_patient(alone, "twin")
+    alone.write_manifest(file)
+    if is_later:
+        erase(alone, patient)
+    copy = shutil.copy(file, file.with_name("copy.png"))
+    with (alone.folder / "manifest.csv").open("a") as manifest:
+        manifest.write(f"\n{copy},{file.parent.name},twin,yes")
+    if not is_later:
+        assert "go too: twin" in erase(alone, patient)
+    alone.restart()
+    alone.run(2)
+    assert {file, copy, other_file}.isdisjoint(trainings[-1])
+    copy.unlink()
+    alone.write_manifest()
+    assert answer(alone, "twin").is_erased
+
+
 def test_images_without_ids_are_named_by_their_files(hospital, trainings):
     north = hospital("north")
     north.run(1)
