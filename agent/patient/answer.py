@@ -55,6 +55,7 @@ class Answer:
     Attributes:
         is_seen: whether the data or the records have exactly this ID beside an image.
         is_erased: whether an erasure excludes this ID now.
+        is_passed_on: whether an export has given an erased patient's ID to somebody else.
         doubts: why the patient may be in more than is known. With any, the verdict is "used" or "unknown".
         other_spellings: the findings for similar IDs, which may be other people's.
     """
@@ -63,6 +64,7 @@ class Answer:
     verdict: Verdict
     is_seen: bool
     is_erased: bool
+    is_passed_on: bool
     doubts: list[str]
     patient: Finding
     other_spellings: list[Finding]
@@ -177,16 +179,22 @@ class PatientLookup:
 
         names = {exclusion.erasure for exclusion in exclusions}
         requests = [request for request in self.requests if request.name in names or digests & request.patients]
-        holders = [upload for upload in finding.uploads if upload.uses]
+        is_erased = any(digests & exclusion.ids for exclusion in exclusions)
+        erased_pixels = set[str]().union(*(exclusion.images for exclusion in exclusions))
+        is_passed_on = bool(exclusions and requests and not is_erased and pixels - erased_pixels)
+        erased = finding
+        if is_passed_on:  # later work with this ID has used its new holder
+            pixels = erased_pixels
+            erased = finding.before(max(request.requested for request in requests))
+        holders = [upload for upload in erased.uploads if upload.uses]
         obstacles = {
             NO_EVIDENCE: not (is_seen or (doubts and any(UNKNOWN_ID in request.options for request in requests))),
             "the patient is readmitted": not exclusions,
             UNLISTED: bool(exclusions and unlisted_uploads(holders, self.requests)),
             "the agent has yet to delete its copies of the images": bool(requests) and self._has_copies(pixels),
         }
-        erasures = [ErasureRecord.of(request, finding, self.state, absent, obstacles) for request in requests]
-        is_erased = any(digests & exclusion.ids for exclusion in exclusions)
-        return Answer(patient, verdict, is_seen, is_erased, doubts, finding, others, erasures)
+        erasures = [ErasureRecord.of(request, erased, self.state, absent, obstacles) for request in requests]
+        return Answer(patient, verdict, is_seen, is_erased, is_passed_on, doubts, finding, others, erasures)
 
     def _has_copies(self, pixels: Set[str]) -> bool:
         """Whether the state folder may have one of these images decoded. Without any, each excluded image counts."""

@@ -25,6 +25,8 @@ def describe_consequences(settings: AgentSettings, plan: Plan) -> Iterator[str]:
     named = set[str]().union(*map(plan.lookup.digests, plan.order.patients))
     if others := sorted(person.records[0].group for person in plan.people if person.id and person.id not in named):
         yield printable(f"These IDs have one of the images or a similar spelling, and go too: {', '.join(others)}")
+    if any(answer.is_passed_on for answer in plan.answers):
+        yield "An ID was erased before, but is SOMEBODY ELSE'S by now. This erases its new holder."
     if error := plan.lookup.listing.error:
         yield f"The data cannot be read, so this goes by the agent's records: {error.message}"
     yield from _describe_withdrawal(settings, plan)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from agent.uploads import Upload
 
@@ -36,3 +36,9 @@ class Finding:
     uses: list[str]
     uploads: list[Upload]
     personalised_models: list[Fit]
+
+    def before(self, time: str) -> Finding:
+        """Return this without the later uploads and personalised models."""
+        uploads = [upload for upload in self.uploads if upload.time < time]
+        fits = [fit for fit in self.personalised_models if fit.time < time]
+        return replace(self, uploads=uploads, personalised_models=fits)

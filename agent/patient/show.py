@@ -53,6 +53,8 @@ def _describe(answer: Answer) -> Iterator[str]:
     yield f"Patient {answer.id}: {HEADLINES[answer.verdict]}{outcome}"
     for erasure in answer.erasures:
         yield from erasure.describe()
+    if answer.is_passed_on:
+        yield "An export has given this ID to somebody else since. The rest is about both patients."
     yield from (f"Not certain, because {doubt}" for doubt in answer.doubts)
     yield from _describe_finding(answer.patient, "none that is known" if answer.doubts else "none")
     for finding in answer.other_spellings:
@@ -95,6 +97,9 @@ def _next_steps(answer: Answer) -> Iterator[str]:
     if answer.is_erased:
         is_complete = all(erasure.is_complete for erasure in answer.erasures)
         yield "delete the copies that are left to people" if is_complete else "see what is still to come, and ask again"
+        return
+    if answer.is_passed_on:
+        yield "erase this ID again only if its new holder asks for that"
         return
     if not answer.is_seen:
         yield "check the ID, as no image has had it; `datavector check` says what stands for a patient"

@@ -479,6 +479,22 @@ def test_objection_does_not_hide_the_erased_patients_other_id(alone, trainings, 
     assert answer(alone, "twin").is_erased
 
 
+def test_record_is_completed_although_the_id_has_passed_to_another_patient(alone, trainings):
+    file, patient = find_patient(alone)
+    erase(alone, patient, days=0)
+    successor, name = find_patient(alone)
+    names = [other for other in alone.patients.values() if other not in (patient, name)]
+    others = [content for content, other in alone.patients.items() if other in names]
+    alone.patients |= dict(zip(others, [*names[1:], name], strict=True))
+    alone.patients |= {successor.read_bytes(): patient, file.read_bytes(): names[0]}
+    alone.write_manifest()
+    alone.restart()
+    alone.run(3)
+    assert (file in trainings[-1], successor in trainings[-1]) == (False, True)
+    assert (missing(alone, patient), answer(alone, patient).is_passed_on) == ("", True)
+    assert "SOMEBODY ELSE'S" in erase(alone, patient)
+
+
 def test_images_without_ids_are_named_by_their_files(hospital, trainings):
     north = hospital("north")
     north.run(1)
