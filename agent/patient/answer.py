@@ -11,6 +11,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence, Set
 from dataclasses import dataclass, replace
 from enum import StrEnum
+from functools import cached_property
 from pathlib import Path
 
 from agent.consent.roster import Roster
@@ -33,6 +34,7 @@ ALL_SETS = -1  # as a mask of `PatientRecord.sets`
 SPELLING_USED = "another spelling of the ID was used"
 MAY_BE_MERGED = "other patients who were used left the data at the same time, and one may have got this ID in between"
 NO_EVIDENCE = "the agent has never seen this ID beside an image, so erase a former ID, or add --image FILE"
+COPIES = "the agent has yet to delete its copies of the images, so let it run"
 GAPS = {
     Gap.LOST_UPLOADS: "the aggregator has had uploads that the state folder lacks, as after a restore",
     Gap.NEW_IDS: "the patients' IDs have changed, as with new pseudonyms",
@@ -189,9 +191,9 @@ class PatientLookup:
         holders = [upload for upload in erased.uploads if upload.uses]
         obstacles = {
             NO_EVIDENCE: not (is_seen or (doubts and any(UNKNOWN_ID in request.options for request in requests))),
-            "the patient is readmitted": not exclusions,
+            "the patient is readmitted, and would have to be erased again": not exclusions,
             UNLISTED: bool(exclusions and unlisted_uploads(holders, self.requests)),
-            "the agent has yet to delete its copies of the images": bool(requests) and self._has_copies(pixels),
+            COPIES: bool(requests) and self._has_copies(pixels),
         }
         erasures = [ErasureRecord.of(request, erased, self.state, absent, obstacles) for request in requests]
         return Answer(patient, verdict, is_seen, is_erased, is_passed_on, doubts, finding, others, erasures)
@@ -200,8 +202,11 @@ class PatientLookup:
         """Whether the state folder may have one of these images decoded. Without any, each excluded image counts."""
         if not pixels:
             return self.listing.has_removals
-        cached = {self.record.digest(image) for image in self.listing.cached_pixels}
-        return not cached.isdisjoint(pixels & self._owners.keys()) and self.state.images.exists()
+        return any(image in self._cached and image in self._owners for image in pixels) and self.state.images.exists()
+
+    @cached_property
+    def _cached(self) -> set[str]:
+        return {*map(self.record.digest, self.listing.cached_pixels)}
 
     def find_pixels(self, digests: Set[str]) -> set[str]:
         """Return the digests of all images of these IDs, with those that are left out, which no check has read."""

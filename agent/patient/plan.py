@@ -144,7 +144,8 @@ class Plan:
         if Gap.NEW_IDS in record.gaps:
             former = set()
             if listed := lookup.export.named(named):
-                images -= lookup.export.by_image.keys() - {image for person in listed for image in person.images}
+                listed_images = {image for person in listed for image in person.images}
+                images = {image for image in images if image in listed_images or image not in lookup.export.by_image}
         spellings = {*map(record.digest, spelling_keys(patient))}
         spellings.update(*(record.patients[digest].spellings for digest in named & record.patients.keys()))
         return Exclusion(
