@@ -11,7 +11,7 @@ from contextlib import suppress
 
 from agent.consent.deletion import delete_reports, delete_trainings
 from agent.data.patient_record import locked_record
-from agent.identity import has_other_name
+from agent.identity import RENAMING_GUIDE, has_other_name
 from agent.patient.answer import PatientLookup
 from agent.patient.consequences import describe_consequences
 from agent.patient.listing import Listing
@@ -64,6 +64,8 @@ def erase_patients(settings: AgentSettings, order: Order, is_confirmed: Callable
     # 3. Send it.
     failure = _send(settings, state, {request.name for request in plan.requests})
     if plan.unseen:
+        if failure:
+            print_line(f"warning: {failure.message}")
         raise _unseen_error(plan)
     if failure:
         raise failure
@@ -84,7 +86,7 @@ def _ask_for_account(settings: AgentSettings, state: StateFolder) -> Account:
     if hospital and has_other_name(state, hospital, state.ledger.active_results()):
         raise Refused(
             "some uploads were sent under another name of this hospital",
-            remedy="use the certificate with that name; see docs/coordinate-hospitals.md#renaming-a-hospital",
+            remedy=f"use the certificate with that name; see {RENAMING_GUIDE}",
         )
     return account
 

@@ -495,6 +495,12 @@ def test_record_is_completed_although_the_id_has_passed_to_another_patient(alone
     assert "SOMEBODY ELSE'S" in erase(alone, patient)
 
 
+def test_unseen_id_does_not_hide_that_the_aggregator_has_not_confirmed(alone, capsys):
+    with outage(), pytest.raises(DataError, match="patient 2 of 2"):
+        erase(alone, pick(alone), "mistyped")
+    assert "has NOT confirmed the request" in capsys.readouterr().out
+
+
 def test_images_without_ids_are_named_by_their_files(hospital, trainings):
     north = hospital("north")
     north.run(1)
