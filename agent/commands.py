@@ -259,7 +259,7 @@ def patient_erase(
     within: Annotated[
         int,
         typer.Option(metavar="DAYS", min=0, max=366, help="Withdraw by then, even without a new model; 0 for now."),
-    ],
+    ] = 28,
     config: ConfigOption = None,
     assignments: SetOption = None,
     other_person: Annotated[

@@ -175,7 +175,7 @@ class PatientRecord(BaseModel):
             raise ErasureForgotten(
                 f"no image is used, as the agent does not know the patients of {request} of {request.requested[:10]}",
                 remedy=f"restore a newer {state.patients.name}; or look them up in your files, and give all their IDs "
-                f"to `datavector patient erase --repeat {request.name} --within DAYS`",
+                f"to `datavector patient erase --repeat {request.name}`",
             )
 
     def without_erased(self, images: ImageDataset) -> ImageDataset:

@@ -680,10 +680,10 @@ def test_command_reads_standard_input_and_needs_yes_without_a_terminal(alone, tm
     def run(*arguments):
         return CliRunner().invoke(command_line(), ["patient", *arguments, *options], input=f"{patient}\n")
 
-    assert run("erase", "-", "--yes").exit_code == 2
-    assert isinstance(run("erase", "-", "--within=28").exception, UsageError)
+    assert isinstance(run("erase", "-").exception, UsageError)
     assert requests(north) == []
-    result = run("erase", "-", "--within=28", "--yes")
+    result = run("erase", "-", "--yes")
+    assert 27 * DAY < requests(north)[0].deadline - datetime.now(UTC) <= 28 * DAY
     assert (result.exit_code, patient in result.output) == (0, False)
     assert run("show", "-").output.startswith(f"Patient {patient}: used; the erasure is NOT finished\nErasure ")
     assert json.loads(run("show", "-", "--json").stdout)["erasures"][0]["is_complete"] is False
