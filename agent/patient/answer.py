@@ -60,6 +60,7 @@ class Answer:
         is_passed_on: whether an export has given an erased patient's ID to somebody else.
         doubts: why the patient may be in more than is known. With any, the verdict is "used" or "unknown".
         other_spellings: the findings for similar IDs, which may be other people's.
+        forgotten_erasures: the names of the requests whose patients a restore has lost. This ID may be one of them.
     """
 
     id: str
@@ -71,6 +72,7 @@ class Answer:
     patient: Finding
     other_spellings: list[Finding]
     erasures: list[ErasureRecord]
+    forgotten_erasures: list[str]
 
 
 class PatientLookup:
@@ -128,7 +130,7 @@ class PatientLookup:
             record.add_gap(Gap.LOST_UPLOADS)
         yield from (GAPS[gap] for gap in record.gaps)
         if has_uploaded and not Roster.read(state).base:
-            yield "the state folder was restored, and the agent has not run since"
+            yield "the state folder was restored, and the agent has not worked since"
         if self._unrecorded:
             yield "the patients of some work were not recorded, or the record is lost"
         if not self._history.whole:
@@ -196,7 +198,8 @@ class PatientLookup:
             COPIES: bool(requests) and self._has_copies(pixels),
         }
         erasures = [ErasureRecord.of(request, erased, self.state, absent, obstacles) for request in requests]
-        return Answer(patient, verdict, is_seen, is_erased, is_passed_on, doubts, finding, others, erasures)
+        forgotten = [request.name for request in record.forgotten(self.requests)]
+        return Answer(patient, verdict, is_seen, is_erased, is_passed_on, doubts, finding, others, erasures, forgotten)
 
     def _has_copies(self, pixels: Set[str]) -> bool:
         """Whether the state folder may have one of these images decoded. Without any, each excluded image counts."""

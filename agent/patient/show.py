@@ -91,6 +91,8 @@ def _describe_finding(finding: Finding, nothing: str) -> Iterator[str]:
 
 def _next_steps(answer: Answer) -> Iterator[str]:
     finding = answer.patient
+    for name in answer.forgotten_erasures:
+        yield f"the agent uses no image until `datavector patient erase --repeat {name}` names that erasure's patients"
     if answer.is_erased and not answer.erasures:
         yield "the patient is excluded, but no withdrawal is requested: run `datavector patient erase` again"
         return

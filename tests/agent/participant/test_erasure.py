@@ -430,7 +430,7 @@ def test_unseen_id_is_excluded_but_the_command_fails_until_an_image_names_the_pa
     assert (missing(alone, "merged"), answer(alone, old).is_erased) == ("", True)
 
 
-def test_mistyped_id_does_not_repeat_a_forgotten_erasure(alone):
+def test_mistyped_id_does_not_repeat_a_forgotten_erasure(alone, capsys):
     state = alone.agent.state
     backup = back_up(state)
     erase(alone, pick(alone))
@@ -438,6 +438,8 @@ def test_mistyped_id_does_not_repeat_a_forgotten_erasure(alone):
     restore(state, backup)
     alone.restart()
     alone.run(1)
+    show_patients(alone.agent.settings, ["anybody"], as_json=False)
+    assert f"`datavector patient erase --repeat {request.name}`" in capsys.readouterr().out
     with pytest.raises(DataError, match="nothing is recorded"):
         erase(alone, "mistyped", repeats=request.name)
     with pytest.raises(ErasureForgotten):
