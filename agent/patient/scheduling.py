@@ -72,7 +72,7 @@ def begin_withdrawal(state: StateFolder, request: ErasureRequest) -> None:
 def repeat_withdrawals(agent: Agent) -> None:
     """Send all withdrawals and erasures if that is due, as the aggregator may lack them. Log a changed outcome."""
     replay = agent.withdrawal_replay
-    subject = "this hospital's " + ("list of withdrawals" if replay.is_requested else "withdrawal")
+    subject = "this hospital's list of withdrawals and erasures"
     try:
         if replay.replay_if_due(lambda: send_withdrawals(agent, even_if_empty=replay.is_requested)):
             agent.status.update("withdrawal", f"the aggregator has confirmed {subject}")
@@ -176,7 +176,8 @@ def _follow_request(state: StateFolder, hospital: str, request: ErasureRequest, 
         with suppress(DiskFull):  # only a later change of name needs this record
             record_withdrawn(state, hospital, [vector_name(hospital, *vector) for vector in request.vectors])
         request.record_confirmation(state.ledger, copy.withdrawn, copy.revoked)
-        logger.info("%s: the aggregator has withdrawn its uploads", request)
+        if request.has_uploads:
+            logger.info("%s: the aggregator has withdrawn its uploads", request)
     return bool(copy.withdrawn or not request.withdrawn)
 
 

@@ -151,8 +151,8 @@ def test_withdrawal_is_resent_after_aggregator_disk_was_full(aggregator, poll_ar
     with pytest.raises(Interrupted):
         stand_by(north)
     output = capsys.readouterr().out
-    assert "did not accept this hospital's withdrawal, which will be sent again: " in output
-    assert "the aggregator has confirmed this hospital's withdrawal" in output
+    assert "did not accept this hospital's list of withdrawals and erasures, which will be sent again: " in output
+    assert "the aggregator has confirmed this hospital's list of withdrawals" in output
     assert [vector.has_consent for vector in aggregator.receiver.records.vectors()] == [False]
 
 
