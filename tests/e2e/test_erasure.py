@@ -1,7 +1,6 @@
 """One `kubectl exec` erases a patient, and no client is ever without a model."""
 
 import json
-import shutil
 from collections import Counter
 from contextlib import ExitStack
 
@@ -9,7 +8,7 @@ import pytest
 
 from datavector.release.personalised import is_personalised
 from devcluster.images import AGGREGATOR
-from devcluster.pages import page, section
+from devcluster.pages import page, section, steps
 from tests.e2e.conftest import terminal
 from tests.e2e.space import Space
 from tests.e2e.test_documented_workflow import in_receiver
@@ -21,7 +20,6 @@ NAMESPACE = "erasure"
 HOSPITALS = ("north", "south", "east")
 RECEIVER = f"aggregator-receiver.{NAMESPACE}.svc"
 OPEN_SERVER = "serving.enabled=true,serving.open=true"
-PATIENT = "p17"
 POLICY = {"baseModelRef": "dinov2-small", "expectedMembers": HOSPITALS}
 CLIENT = """
 import io, json, sys, time, urllib.request, PIL.Image
@@ -47,9 +45,9 @@ def shell(shell_environment, tmp_path_factory):
         yield shell
 
 
-def write_manifest(folder, *, without=""):
+def write_manifest(folder):
     rows = {f"p{number}": file.relative_to(folder) for number, file in enumerate(sorted(folder.rglob("*.png")))}
-    lines = [f"{file},{file.parent},{patient}\n" for patient, file in rows.items() if patient != without]
+    lines = [f"{file},{file.parent},{patient}\n" for patient, file in rows.items()]
     (folder / "manifest.csv").write_text("".join(["file,label,patient\n", *lines]))
 
 
@@ -100,36 +98,35 @@ def test_patient_is_erased_while_all_requests_succeed(space, shell):
         is_loaded = latest.get("aggregator-serving") == version and personalised.startswith(version)
         return is_loaded and is_personalised(personalised)
 
-    def record():
-        command = ("datavector", "patient", "show", "--json", PATIENT)
+    def record(patient):
+        command = ("datavector", "patient", "show", "--json", patient)
         return json.loads(space.kubectl("exec", "deployment/north", "--", *command).splitlines()[-1])
 
     def follow(heading):
-        guide = page("docs/erasure.md", {"-n north": f"-n {NAMESPACE}"})
-        return "".join(shell.follow(section(guide, heading)).values())
+        guide = page("docs/erasure.md", {"-n north": f"-n {NAMESPACE}", "p17": patient})
+        (command,) = (line for _, line in steps(section(guide, heading)) if "kubectl" in line)
+        return shell.type(command)
 
     client = ["python", "-c", CLIENT, "aggregator-serving", "east-serving"]
     space.run_pod("client", AGGREGATOR.tag, client, labels={"app": "client"})
     space.until(lambda: has_ended() and serves_a_personalised_model_of_the_served_one())
+    candidates = (f"p{number}" for number in range(45))
+    patient = next(name for name in candidates if "training" in record(name)["patient"]["uses"])
     listed = set(in_receiver(space, "ls /store/blobs/north").split())
     before = len(answers()) - 2
-    assert f"Patient {PATIENT}: " in follow("1. Look the patient up")
+    assert f"Patient {patient}: used" in follow("1. Look the patient up")
 
-    export = shutil.copytree(shell.folder / "north", shell.folder / "export")
-    write_manifest(export, without=PATIENT)
-    space.fill_claim("north-images", export, AGGREGATOR.tag)
-    assert "Images now: none" in follow("2. Exclude the patient")
-    assert "is recorded" in follow("3. Erase the patient")
+    assert "the aggregator has confirmed it, and keeps the deadline" in follow("2. Erase the patient")
     space.until(lambda: "has withdrawn its uploads" in space.kubectl("logs", "deployment/north"))
     space.until(lambda: listed.isdisjoint(in_receiver(space, "ls /store/blobs/north").split()))
     after_withdrawal = len(answers())
     space.until(lambda: len(answers()) > after_withdrawal + 40 and serves_a_personalised_model_of_the_served_one())
 
-    (erasure,) = record()["erasures"]
+    (erasure,) = record(patient)["erasures"]
     counts = Counter(answers()[before:])
     assert listed
     assert erasure["is_complete"]
-    assert f"Erasure {erasure['name']}: complete" in follow("4. Wait, and file the record")
+    assert f"Erasure {erasure['name']}: complete" in follow("3. Wait, and file the record")
     versions = {server: [name for other, name in counts if other == server] for server, _ in counts}
     assert all(map(is_personalised, versions["east-serving"])), counts
     old, new = versions["aggregator-serving"]

@@ -33,11 +33,10 @@ def type_all(text: str, folder) -> str:
 def for_a_process(name: str) -> str:
     """Return a page with the agent's `kubectl` and `helm` commands replaced by those of a process."""
     text = re.sub(r"kubectl -n north exec .+? --[\s\\]+(datavector .+)", r"\1 --config agent.toml", page(name))
-    restart = "kubectl -n north rollout restart .+|helm upgrade north .+"
-    return re.sub(restart, "datavector agent --config agent.toml --once", text)
+    return re.sub("helm upgrade north .+", "datavector agent --config agent.toml --once", text)
 
 
-def test_erasure_guide_records_a_request(new_consortium):
+def test_erasure_guide_ends_with_a_complete_record(new_consortium):
     """The tiny consortium has one vector of north, one version, and no evaluation results."""
     consortium = new_consortium
     aggregator = consortium.aggregator(POLICY)
@@ -50,15 +49,17 @@ def test_erasure_guide_records_a_request(new_consortium):
     changes = {"data": {"path": "manifest.csv"}, "evaluation": NO_EVALUATION}
     consortium.agent("north", aggregator.address, "--once", **changes).succeed()
     aggregator.wait_for("Ready", "north", "south")
-    guide = for_a_process("docs/erasure.md").replace("/data/keratosis/17.png", str(images[17]))
-    guide = re.sub(r", (trial|north)-[0-9a-f]{10}(?!, before)|, the evaluation results of 5 versions", "", guide)
+    guide = page("docs/erasure.md", {"north/nevus/p17.png": str(images[17])})
+    guide = re.sub(r"```console\n.*kubectl.*\n```", "", guide)  # tests/e2e/test_erasure.py types these
+    record = section(guide, "3. Wait, and file the record")
     reader = GuideReader(north)
 
     assert_samples_are_printed(section(guide, "1. Look the patient up"), reader)
-    (north / "manifest.csv").write_text("".join(["file,patient,label\n", *rows[:17], *rows[18:]]))
-    assert_samples_are_printed(section(guide, "2. Exclude the patient"), reader)
-    assert_samples_are_printed(section(guide, "3. Erase the patient"), reader)
-    assert "Still to come: " in type_all(section(guide, "4. Wait, and file the record"), north)
+    assert_samples_are_printed(section(guide, "2. Erase the patient"), reader)
+    assert "Still to come: " in type_all(record, north)
+    assert "delivered: north-" in reader.type("datavector agent --config agent.toml --once")
+    reader.type("datavector patient erase p17 --config agent.toml --yes --within 0")  # spares the wait for a new model
+    assert_samples_are_printed(record, reader)
 
 
 def test_withdrawal_guide_revokes_the_model_and_replaces_the_own_one(consortium):
@@ -68,19 +69,12 @@ def test_withdrawal_guide_revokes_the_model_and_replaces_the_own_one(consortium)
     revoked = aggregator.wait_for("Ready", *HOSPITALS).name
     own_model = [north / "state/vector.safetensors", north / "state/training/tuned.safetensors"]
     earlier_digests = set(map(sha256_file, own_model))
-    images = sorted((consortium.data / "north").glob("*/*.png"))
-    rows = [f"{path},north-train-{number},{path.parent.name}\n" for number, path in enumerate(images)]
-    del rows[7]  # the patient who demands erasure
-    (north / "manifest.csv").write_text("".join(["file,patient,label\n", *rows]))
-    changes = {"data": {"path": "manifest.csv"}, "evaluation": NO_EVALUATION}
-    guide = for_a_process("docs/consent-and-withdrawal.md") + for_a_process("docs/consent-and-withdrawal.md")
-    guide = re.sub(r", (demo|north)-[0-9a-f]{10}", "", guide)
-    guide = re.sub(r"demo-(?=[0-9a-f]{10})", "trial-", guide)
+    guide = re.sub(r", (trial|north)-[0-9a-f]{10}", "", for_a_process("docs/consent-and-withdrawal.md"))
     reader = GuideReader(north)
 
-    consortium.config("north", aggregator.address, **changes)
-    assert_samples_are_printed(section(guide, "Erase the agent's copies at once") + section(guide, "Withdraw"), reader)
-    consortium.config("north", aggregator.address, **changes, training=TRAINING | {"seed": 1})
+    consortium.config("north", aggregator.address, evaluation=NO_EVALUATION)
+    assert_samples_are_printed(section(guide, "Withdraw"), reader)
+    consortium.config("north", aggregator.address, evaluation=NO_EVALUATION, training=TRAINING | {"seed": 1})
     assert "delivered: north-" in type_all(section(guide, "Rejoin"), north)
 
     assert earlier_digests.isdisjoint(map(sha256_file, own_model))
