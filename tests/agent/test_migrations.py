@@ -31,7 +31,7 @@ from tests.released.recording import RECORDINGS, unpack
 pytestmark = pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 
 KILLED = 9
-ERASED = re.compile(r"local-heads/|frequencies\.json|vector\.local\.|post/calls/(Upload|BeginUpload|CompleteVisit)-")
+DELETED = re.compile(r"local-heads/|(frequencies|runs)\.json|vector\.local\.|calls/(Upload|BeginUpload|CompleteVisit)-")
 MARKER_FILE = f".datavector-{AGENT}"
 
 
@@ -104,7 +104,7 @@ def test_migration_erases_only_heads_class_counts_and_spooled_work_wherever_it_i
     assert any((state.root / "local-heads").is_dir() for state in states)
     for state in states:
         before = contents(state)
-        kept = {file: before[file] for file in before if not ERASED.search(file)}
+        kept = {file: before[file] for file in before if not DELETED.search(file)}
         for _ in run_after_each_kill(state, lambda state=state: start(state)):
             after = contents(state)
             assert json.loads(after[MARKER_FILE]) == MARKER

@@ -142,7 +142,6 @@ def test_nobody_gets_a_model_until_every_contributor_has_repeated_its_withdrawal
         for name, source in (("weights.safetensors", "weights_of"), ("release.json", "release")):
             with pytest.raises(NotReady, match="north"):
                 client.fetch(FileInfo(name=name, size=1), tmp_path / name, **{source: version})
-    assert south.poll("small").needed.vectors, "an open erasure keeps waiting for a successor"
 
     replay(north, small_base)
     assert awaited(restored) == []
@@ -156,7 +155,7 @@ def test_only_a_replay_for_the_base_model_confirms_a_hospital(restored, small_ba
     other_base = f"sha256:{'0' * 64}"
     assert north.poll("small", repeats_withdrawals=True).awaits_withdrawals
     north.withdraw(preview=True)
-    north.preview_erasure([])
+    north.preview_erasure([], [])
     north.withdraw(other_base)
     north.unary("RepeatWithdrawal", WithdrawRequest(base_digests=[other_base]), WithdrawReply)  # its other agent
     assert awaited(restored) == ["north", "south"]

@@ -66,8 +66,8 @@ def test_create_namespace_flags_control_namespace_manifest(authority, flags, kin
 
 
 def test_missing_key_or_certificate_error_says_how_to_get_it(authority, tmp_path):
-    with pytest.raises(UsageError, match=r"east\.key does not exist; .* datavector certs request --hospital east"):
-        tls_secret(authority, "hospital", "east")
+    with pytest.raises(UsageError, match=r"new\.key does not exist; .* datavector certs request --hospital new"):
+        tls_secret(authority, "hospital", "new")
     with pytest.raises(UsageError, match=r"aggregator\.key does not exist; .* datavector certs init --output"):
         tls_secret(tmp_path, "aggregator")
     create_request(tmp_path, "east")
