@@ -76,6 +76,13 @@ class Export:
     def named(self, ids: Set[str]) -> list[Person]:
         return [self._by_id[digest] for digest in ids if digest in self._by_id]
 
+    def has_one_colour(self, image: str) -> bool:
+        """Whether the data list an image, and it has a single colour."""
+        if image not in self.by_image:
+            return False
+        pixels = next(read_images([self.by_image[image][0].images[image]], ANY_INPUT))
+        return not isinstance(pixels, UnreadableData) and not np.ptp(np.asarray(pixels), axis=(0, 1)).any()
+
     def find(self, exclusion: Exclusion) -> set[Person]:
         """Return the people who are an erased patient, and add their IDs and images to the exclusion."""
         found = {*self.named(exclusion.ids)}
@@ -87,7 +94,7 @@ class Export:
             image = pending.pop()
             seen.add(image)
             others = [person for person in self.by_image.get(image, ()) if person not in found]
-            if others and (len(others) >= MAX_EXPORTS or _has_one_colour(others[0].images[image])):
+            if others and (len(others) >= MAX_EXPORTS or self.has_one_colour(image)):
                 blanks.add(image)
                 continue
             found.update(others)
@@ -101,8 +108,3 @@ def identify_copies(images: ImageDataset) -> list[ImageRecord]:
     """Return the copies that objections have taken out of `images`. They may show an erased patient's other ID."""
     copies = [record for note in images.notes if isinstance(note, CopyWarning) for record in note.records]
     return KnownFiles().identify(copies, ANY_INPUT) if copies else []
-
-
-def _has_one_colour(image_ref: ImageRef) -> bool:
-    image = next(read_images([image_ref], ANY_INPUT))
-    return not isinstance(image, UnreadableData) and not np.ptp(np.asarray(image), axis=(0, 1)).any()

@@ -139,6 +139,8 @@ class Plan:
         named = lookup.digests(patient)
         given = self._read_images()
         images = lookup.find_pixels(named) | given
+        shared = (image for image in images if lookup.owners({image}) - named)
+        images -= {*filter(lookup.export.has_one_colour, shared)}
         former = lookup.owners(images) & record.absent.keys()
         images |= lookup.find_pixels(former)
         if Gap.NEW_IDS in record.gaps:

@@ -503,6 +503,28 @@ def test_unseen_id_does_not_hide_that_the_aggregator_has_not_confirmed(alone, ca
     assert "has NOT confirmed the request" in capsys.readouterr().out
 
 
+def test_shared_blank_does_not_exclude_a_patient_who_is_out_of_the_data(alone):
+    absent_file = add_patient(alone, "absent")
+    add_patient(alone, "asking")
+    blanks = {name: absent_file.with_name(f"blank-{name}.png") for name in ("absent", "asking")}
+
+    def export(*names):
+        with (alone.folder / "manifest.csv").open("a") as manifest:
+            for name in names:
+                Image.new("RGB", (40, 40)).save(blanks[name])
+                manifest.write(f"\n{blanks[name]},{absent_file.parent.name},{name},yes")
+
+    export("absent", "asking")
+    alone.restart()
+    alone.run(1)
+    for file in (absent_file, *blanks.values()):
+        file.unlink()
+    alone.write_manifest()
+    export("asking")
+    erase(alone, "asking")
+    assert (answer(alone, "asking").is_erased, answer(alone, "absent").is_erased) == (True, False)
+
+
 def test_images_without_ids_are_named_by_their_files(hospital, trainings):
     north = hospital("north")
     north.run(1)
