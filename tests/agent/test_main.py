@@ -7,7 +7,6 @@ import shutil
 import time
 from dataclasses import replace
 from math import inf
-from types import SimpleNamespace
 
 import pytest
 
@@ -186,11 +185,10 @@ def test_withdrawal_by_aggregator_is_recorded_and_replayed_after_restore(
 
 def test_withdrawal_replay_is_immediate_after_restore_and_backs_off_if_repeated():
     replays = []
-    client = SimpleNamespace(replay_withdrawals=lambda **_: replays.append("again") or True)
     replay = WithdrawalReplay()
     for is_missing in (True, False, True, False, True, True, True):
         replay.update(is_missing=is_missing)
-        replay.replay_if_due(client)
+        replay.replay_if_due(lambda: replays.append("again"))
     assert len(replays) == 3, "the last two came within the same minute"
 
 

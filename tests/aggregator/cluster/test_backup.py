@@ -13,6 +13,7 @@ import pytest
 
 from agent.metrics import Metrics
 from agent.participant.polling import poll_aggregator
+from agent.patient.scheduling import repeat_withdrawals, send_withdrawals
 from agent.runtime import Agent
 from agent.transport.client import Client
 from agent.transport.upload import upload
@@ -172,8 +173,7 @@ def test_withdrawal_by_kubectl_after_backup_is_replayed_after_restore(
     space.until(lambda: f"method=Withdraw vectors={vector['metadata']['name']}" in aggregator.operator.log.read_text())
     agent = make_agent(north, tmp_path)
     space.until(lambda: poll_and_replay(agent), why=aggregator.operator.tail)
-    agent.withdrawal_replay.schedule_now()
-    assert agent.withdrawal_replay.replay_if_due(north), "the last replay before the store is lost"
+    assert send_withdrawals(agent), "the last replay before the store is lost"
     aggregator.close()
     shutil.rmtree(store.root)
     Store(store.root)
@@ -220,5 +220,5 @@ def make_agent(client: Client, state: Path) -> Agent:
 def poll_and_replay(agent: Agent) -> list[str]:
     """Poll once, as an agent does. Return the digests that its ledger then records as withdrawn."""
     poll_aggregator(agent, "")
-    agent.withdrawal_replay.replay_if_due(agent.client)
+    repeat_withdrawals(agent)
     return [sha256 for _, sha256 in agent.client.ledger.vectors(withdrawn=True)]
