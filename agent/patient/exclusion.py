@@ -85,23 +85,23 @@ class Export:
 
     def find(self, exclusion: Exclusion) -> set[Person]:
         """Return the people who are an erased patient, and add their IDs and images to the exclusion."""
-        found = {*self.named(exclusion.ids)}
-        found.update(*(self._by_spelling.get(spelling, ()) for spelling in exclusion.spellings))
-        pending = exclusion.images.union(*(person.images for person in found))
+        matches = {*self.named(exclusion.ids)}
+        matches.update(*(self._by_spelling.get(spelling, ()) for spelling in exclusion.spellings))
+        pending = exclusion.images.union(*(person.images for person in matches))
         seen = set[str]()
         blanks = set[str]()
         while pending:
             image = pending.pop()
             seen.add(image)
-            others = [person for person in self.by_image.get(image, ()) if person not in found]
+            others = [person for person in self.by_image.get(image, ()) if person not in matches]
             if others and (len(others) >= MAX_EXPORTS or self.has_one_colour(image)):
                 blanks.add(image)
                 continue
-            found.update(others)
+            matches.update(others)
             pending.update(*(person.images.keys() - seen for person in others))
-        exclusion.ids.update(person.id for person in found if person.id)
+        exclusion.ids.update(person.id for person in matches if person.id)
         exclusion.images = seen - blanks
-        return found
+        return matches
 
 
 def identify_copies(images: ImageDataset) -> list[ImageRecord]:
