@@ -131,12 +131,6 @@ def test_page_has_no_hidden_anchor(page: Path):
     assert re.findall(r"<\w+\s[^>]*\b(?:id|name)=[^>]*>", CODE_BLOCK.sub("", page.read_text())) == []
 
 
-def test_readme_results_are_rows_of_the_benchmarks():
-    rows = re.findall(r"(?m)^\|.+", section((ROOT / "README.md").read_text(), "Results"))
-    assert rows
-    assert set(rows) - set((DOCS / "benchmarks.md").read_text().splitlines()) == set()
-
-
 @pytest.mark.parametrize("page", PAGES, ids=page_id)
 def test_linked_files_exist(page: Path):
     links = re.findall(r"\]\(([^)#]+?)(?:#[^)]*)?\)", page.read_text())

@@ -63,7 +63,7 @@ spec:
       jsonPath: .metadata.creationTimestamp
     schema:
       openAPIV3Schema:
-        description: One hospital's weight delta from fine-tuning, and the consent to use it.
+        description: One hospital's weight delta from fine-tuning, and whether it is withdrawn.
         type: object
         required:
         - spec
@@ -216,7 +216,7 @@ spec:
                 type: string
                 format: date-time
               withdrawnAt:
-                description: When consent was withdrawn.
+                description: When the vector was withdrawn.
                 type: string
                 format: date-time
               erasedAt:
