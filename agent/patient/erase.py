@@ -57,7 +57,9 @@ def erase_patients(settings: AgentSettings, order: Order, is_confirmed: Callable
             if request.models:
                 state.last_fit.unlink(missing_ok=True)
             request.record(state.ledger)
-    if listing.error:  # no consent check can run, which would delete just the patients' copies
+    # The agent's next consent check deletes its copies of the patients' images. That check needs readable data, so
+    # without them, delete the copies of all images now.
+    if listing.error:
         shutil.rmtree(state.images, ignore_errors=True)
         delete_reports(state)
         delete_trainings(state)
@@ -125,7 +127,7 @@ def _unseen_error(plan: Plan) -> DataError:
     numbers = [str(number) for number in plan.unseen]
     subject = f"the ID of patient {format_list(numbers)} of {count}" if count > 1 else "this ID"
     answer = plan.answers[plan.unseen[0] - 1]
-    similar = ", only another spelling of it" * bool(answer.other_spellings)
+    similar = ", only another spelling of it" if answer.other_spellings else ""
     remedy = "check its spelling. If the patient had another ID, erase that one; or add --image FILE for each image"
     if answer.doubts:
         remedy += f". If you cannot, {UNKNOWN_ID} withdraws all uploads, because {answer.doubts[0]}"

@@ -47,7 +47,7 @@ class StartKit:
 
     Attributes:
         authority: the CA's folder.
-        is_trial: everything runs on this machine. The kit then has the hospitals' keys, and agents poll every second.
+        is_trial: everything runs on this machine. The kit then has the hospitals' keys, and a short poll interval.
     """
 
     folder: Path

@@ -245,7 +245,9 @@ def format_utc_minute(time: datetime) -> str:
 
 def validate_name(name: str, role: str = HOSPITAL) -> None:
     """Raise UsageError unless `name` is a DNS label that does not collide with a file of the CA's folder."""
-    if not HOSPITAL_NAME_PATTERN.fullmatch(name) or name in ("ca", AGGREGATOR, RELEASES):
+    if name in ("ca", AGGREGATOR, RELEASES):
+        raise UsageError(f"{name!r} is not a valid {role} name", remedy="it is reserved, so choose another")
+    if not HOSPITAL_NAME_PATTERN.fullmatch(name):
         raise UsageError(
             f"{name!r} is not a valid {role} name", remedy="use up to 63 lower-case letters, digits and inner dashes"
         )
