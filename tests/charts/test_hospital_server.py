@@ -91,7 +91,7 @@ def test_network_policy_admits_only_the_named_clients_and_pacs(helm):
 def test_alerts_are_limited_to_the_namespace_and_both_pods_are_scraped(helm):
     objects = render(helm, "agent", {**FULL, "podMonitor": {"enabled": True}, "prometheusRule": {"enabled": True}})
     groups = find(objects, "PrometheusRule")["spec"]["groups"]
-    assert ['{namespace="site",' in rule["expr"] for group in groups for rule in group["rules"]] == [True] * 6
+    assert ['{namespace="site",' in rule["expr"] for group in groups for rule in group["rules"]] == [True] * 7
     selector = find(objects, "PodMonitor")["spec"]["selector"]["matchLabels"]
     for kind in ("CronJob", "Deployment"):
         assert selector.items() <= pod_of(find(objects, kind))["metadata"]["labels"].items()
