@@ -28,7 +28,7 @@ def collect_garbage(
         version's files.
     """
     version_names = {version.name for version in versions}
-    # Two kinds of vectors do not protect their files: an deleted vector, whose file may have reappeared, and a vector
+    # Two kinds of vectors do not protect their files: a deleted vector, whose file may have reappeared, and a vector
     # that was retrained from a deleted version, because it is unknown which other hospitals' data it depends on.
     vector_files = {
         vector.blob_key

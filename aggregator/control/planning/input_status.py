@@ -116,7 +116,7 @@ def is_erased_as_replaced(vector: DataVector) -> bool:
 
 
 def mark_restored(vector: DataVector, now: datetime) -> DataVector:
-    """Return a copy of an deleted vector, marked as stored again because its file was restored from a backup.
+    """Return a copy of a deleted vector, marked as stored again because its file was restored from a backup.
 
     A vector that was quarantined before its deletion stays quarantined.
     """
