@@ -61,6 +61,8 @@ def reason_to_merge(state: PolicyState) -> UpdateReason | None:
         return UpdateReason.JOINING_HOSPITAL
     if not newest.status.is_last:  # its update has lost its record, or its last model was deleted
         return UpdateReason.ADMIN_ACTION
+    if newest.spec.method != state.method:  # the merge that should have applied it did not finish
+        return UpdateReason.ADMIN_ACTION
     return UpdateReason.NEW_DATA if with_new_data(state, newest) else None
 
 

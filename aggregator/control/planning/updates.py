@@ -53,8 +53,9 @@ def plan_update(state: PolicyState, now: datetime) -> list[Action]:
     update = update.changed(pending_version=None)
 
     # 4. Collect first vectors, and merge them. The update's reason may be gone, as when a joiner is quarantined.
+    # An administrator's action stays its reason, also if a first attempt to merge has recorded the new choices.
     if update.step is StepName.COLLECTING:
-        if reason_to_merge(state) is None:
+        if update.reason is not UpdateReason.ADMIN_ACTION and reason_to_merge(state) is None:
             return _end(state, update, Outcome.UNCHANGED, now)
         return _wait_or_merge(state, collect(state, update, now), now)
 

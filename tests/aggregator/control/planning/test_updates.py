@@ -359,6 +359,18 @@ def test_vector_that_arrives_during_the_merge_waits_for_the_next_update():
     assert (planner.update.number, planner.update.delivered) == (2, ("c",))
 
 
+@pytest.mark.parametrize("change", [{"method": {"name": "mean"}}, {"generations": {"most": 0}}])
+def test_stuck_job_does_not_undo_an_administrators_change(change):
+    planner = Planner.with_model(trigger={"together": 1}, method={"name": "model-stock"}, historyLimit=1)
+    planner.ends_jobs = False
+    planner.edit(**change)
+    planner.have_nothing_new("abc")
+    stuck = planner.update.pending_version
+    planner.change(troubles={stuck: ("Unschedulable", "no node takes it")})
+    assert stuck
+    assert (planner.update.pending_version, planner.state.by_name[stuck].status.phase) == (stuck, Phase.PENDING)
+
+
 def test_merge_whose_job_is_stuck_gives_way_to_a_newer_vector():
     planner = Planner(expectedMembers=[*"ab"])
     planner.ends_jobs = False
