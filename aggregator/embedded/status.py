@@ -108,15 +108,17 @@ def wait_for_update(root: Path, policy_name: str | None, after: int, on_change: 
             started_at = started_at or update.started_at
         finished = _finished_model(policy, view)
         if started_at and finished and finished.status.ready_at and finished.status.ready_at > started_at:
-            return
+            break
         next_update = policy.status.next_update
         is_next_coming = has_uploads or (next_update.reason and not next_update.not_before)
         if update and not update.is_running and update.number > after:
             if update.outcome is not Outcome.SERVED and (started_at or not is_next_coming):
                 raise DataVectorError(f"{policy.name}: {update.message}", remedy="`datavector status` says what to do")
             if finished and not is_next_coming:
-                return
+                break
         sleep(POLL_SECONDS)
+    if not sentence.startswith(f"{finished.name} is served"):  # the sentence may be about a step that still runs
+        on_change(f"{policy.name}: {finished.name} is served")
 
 
 def _choose_policy(view: View, name: str | None) -> MergePolicy:
