@@ -96,8 +96,9 @@ def test_fedavg_takes_the_steps_of_all_generations_under_one_schedule(federation
     assert [point.learning_rate for point in north] == [warmup_cosine_lr(step, 12, peak) for step in (5, 11)]
 
 
-def test_fedavg_gives_small_hospitals_the_minimum_steps_of_all_generations(federation):
-    federation = replace(federation, settings=load_agent_settings(None, {}))
+def test_fedavg_gives_small_hospitals_the_minimum_steps_of_all_generations(federation, tmp_path):
+    base = small_base(tmp_path / "longer", tuple(CLASSES), min_steps=200)
+    federation = replace(federation, base=base, settings=load_agent_settings(None, {}))
     steps_per_generation = [federation.schedule(hospital).total_steps for hospital in federation.hospitals.values()]
     assert steps_per_generation == [156, 60]  # 50 passes each, rounded up to 12 equal epochs
     assert [FedAvg(federation, FedAvgOptions(rounds=10)).steps_per_round(name) for name in SIZES] == [32, 12]
