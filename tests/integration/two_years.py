@@ -184,7 +184,8 @@ class TwoYears:
         for hospital in early:
             self._restart(hospital)
         self._wait_for_only(late, StepName.COLLECTING)
-        self.until(lambda: f"Missing {late} : not moved" in self._page(), "the page to miss only the third")
+        missing = f"Missing west : withdrawn. {late} : not moved"
+        self.until(lambda: missing in self._page(), missing)
         assert self._predict("nevus")["model"]["version"] == served
         self._restart(late)
         self.check()

@@ -79,9 +79,15 @@ def _progress(policy: MergePolicy, view: View, bases: Mapping[str, BaseModelFold
     """Say who has contributed to a policy's model on its base model, and why the others have not."""
     digests = {base.digest for base in find_bases(bases.values(), policy.spec.base_model_ref)}
     vectors = VectorIndex(vector for vector in view.vectors if vector.spec.base_model_ref in digests)
-    served = newest_served(version for version in view.versions if version.spec.policy_ref == policy.name)
+    versions = [version for version in view.versions if version.spec.policy_ref == policy.name]
+    served = newest_served(versions)
     members = policy.spec.expected_members or ()
     missing = dict.fromkeys(members, "")
+    former_digests = {version.spec.base_model_ref for version in versions} - digests
+    former = [vector for vector in view.vectors if vector.spec.base_model_ref in former_digests]
+    taking_part = {vector.spec.hospital for vector in former if vector.has_consent}
+    departed = {vector.spec.hospital for vector in former} - taking_part
+    missing |= {name: "withdrawn" for name in departed if name in members or not members}
     contributions = {vector.spec.hospital: "not in a served model yet" for vector in vectors.eligible}
     if served and served.spec.base_model_ref in digests:
         contributions |= _contributions(served, bases)
