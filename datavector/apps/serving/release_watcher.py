@@ -45,6 +45,7 @@ logger = logging.getLogger(__name__)
 
 POLL_SECONDS = 0.5
 RELOAD_RETRY_SECONDS = 30  # a release that failed to load is tried again after this, or as soon as it changes
+MAX_HANDOVER_ATTEMPTS = 5
 RELEASES_OF_STORE = "releases"  # the folder in an aggregator's store
 EXPECTED_LAYOUT = (
     f"expected there: {MODEL_FILE}, the link {CURRENT_LINK} of `datavector release fetch --watch`, "
@@ -125,8 +126,8 @@ class ReleaseWatcher:
             if self._needs_loading(link, release):
                 await self._load(link, release, models)
             with suppress(OSError):
-                if link in self._loaded and not _exists(self._loaded[link][0].folder):  # its successor has not loaded
-                    self._unload(link, models, "has ended before its successor could be loaded")
+                if self._has_ended(link):
+                    await self._replace_ended(link, models)
         LAST_POLL.set_to_current_time()
         models.confirmed = self._confirmed() if self._is_store else confirmed  # the scan detects a store
         models.is_followed = _has_any(self._path, CONFIRMATION_FILE)
@@ -137,6 +138,20 @@ class ReleaseWatcher:
         if not self._last_messages:
             hint = "" if self._is_store else f"; {EXPECTED_LAYOUT}"
             self._log_once("", f"{self._path} has no release yet{hint}", logging.INFO)
+
+    def _has_ended(self, link: str) -> bool:
+        return link in self._loaded and not _exists(self._loaded[link][0].folder)
+
+    async def _replace_ended(self, link: str, models: ModelPool) -> None:
+        """Try the successor again while it changes: each hospital's evaluation has it rewritten and signed anew."""
+        for _ in range(MAX_HANDOVER_ATTEMPTS):
+            await asyncio.sleep(POLL_SECONDS)
+            if not self._needs_loading(link, release := self._snapshot(link)):
+                break
+            await self._load(link, release, models)
+            if not self._has_ended(link):
+                return
+        self._unload(link, models, "has ended before its successor could be loaded")
 
     def _apply_rejections(self, models: ModelPool, folders: Sequence[Path]) -> None:
         """Serve nothing while the hospital rejects one of these releases, or the loaded one."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
@@ -13,7 +14,7 @@ import tritonclient.grpc
 from datavector.apps.serving.model_pool import ModelPool
 from datavector.apps.serving.release_watcher import ReleaseWatcher
 from datavector.errors import NotReady
-from datavector.release import CONFIRMATION_FILE
+from datavector.release import CHECKSUMS_FILE, CONFIRMATION_FILE
 from datavector.release.personalised import SIGNER_FILE
 from datavector.release.rejections import lift_rejection, write_rejection
 from datavector.utils.fs import replace_symlink, write_json
@@ -139,3 +140,23 @@ async def test_agents_folder_that_becomes_unreadable_rejects(folder: Path) -> No
     shutil.rmtree(folder)
     replace_symlink(folder, folder.name)  # a loop, which stops root too
     assert "cannot be read" in await polled(watcher, models)
+
+
+@pytest.mark.parametrize("is_rewritten", [True, False])
+async def test_ended_release_hands_over_to_a_successor_that_is_being_rewritten(folder: Path, monkeypatch, is_rewritten):
+    watcher, models = ReleaseWatcher(folder, None), ModelPool()
+    assert await polled(watcher, models) == "brain-1"
+    description = folder / "brain-2/release.json"
+    content = description.read_bytes()
+    description.write_bytes(content + b" ")
+    replace_symlink(folder / "current", "brain-2")
+    shutil.rmtree(folder / "brain-1")
+
+    async def finish_rewriting(_seconds):
+        if is_rewritten:
+            description.write_bytes(content)
+            os.utime(folder / "brain-2" / CHECKSUMS_FILE, (0, 0))
+
+    monkeypatch.setattr("datavector.apps.serving.release_watcher.asyncio.sleep", finish_rewriting)
+    expected = "brain-2" if is_rewritten else "has ended before its successor could be loaded"
+    assert expected in await polled(watcher, models)
