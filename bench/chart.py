@@ -1,6 +1,6 @@
 """Draw the README's chart, from the probabilities that `bench.recorded` keeps.
 
-    python -m bench.chart docs/results.svg DATA/knee --recipe 70px-12-epochs
+    python -m bench.chart docs/results.svg DATA/skin-sites --recipe 126px-12-epochs
 
 The data sets may be `knee` and `skin-sites`. The figures are those of `bench.accuracy`.
 """
