@@ -1,4 +1,7 @@
-"""The aggregator's commands. Each imports its dependencies when it runs, so that `--help` starts quickly."""
+"""The aggregator's commands. Each imports its dependencies when it runs, so that `--help` starts quickly.
+
+Tests: tests/aggregator/embedded/test_start_kit.py, tests/integration/test_guides.py.
+"""
 
 from __future__ import annotations
 

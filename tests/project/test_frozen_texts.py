@@ -29,6 +29,7 @@ FROZEN_TEXTS = {
         "standing by",
         "waiting for the images",
         "shows old data",
+        "the aggregator has confirmed it",
         "the images keep changing",
         "waits for the GPU",
         "withdrawn:",
