@@ -210,7 +210,8 @@ class TwoYears:
         patients = {name: result["images"] + (result["refused"] or 0) for name, result in results.items()}
         assert patients == dict.fromkeys(sizes, TEST_PATIENTS * len(self.classes))
 
-        self.until(lambda: f"{release['version']} is served" in self._page(), "the server to load the model")
+        self.until(lambda: f"{release['version']} is served" in self._page(), "the page to name the model")
+        self.until(lambda: self._predict("nevus")["model"]["version"] == release["version"], "the server to load it")
         assert [self._predict(label)["classes"][0]["label"] for label in self.classes] == self.classes
         report = self._page(f"/releases/{release['version']}/report.html")
         assert f"trained on {sum(sizes.values())} images of {len(sizes)} hospitals" in report
