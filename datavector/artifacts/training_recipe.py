@@ -18,6 +18,7 @@ from datavector.errors import UsageError
 MAX_LEARNING_RATE = 1e-3  # above it, hospitals drift too far apart for their vectors to be merged
 # The upper bound of `min_steps`. The aggregator writes the recipe, and must not be able to occupy a GPU indefinitely.
 MIN_STEPS_LIMIT = 100_000
+CNN_MIN_STEPS = 200  # without these, a ResNet-18 of small hospitals hardly learns
 MAX_DATA_PASSES = 50  # Caps the effect of `min_steps`: more passes over a tiny dataset would only memorize it.
 DEFAULT_BATCH_SIZE = 16
 MAX_CASE_SLOTS = 4  # a case counts as at most this many images towards the batch size
@@ -45,7 +46,7 @@ class UnknownRecipe(ValueError):
 class RecipeOptions(TypedDict, total=False):
     """The fields of `Recipe` that the coordinator chooses. None keeps the default.
 
-    `augmentation` has some fields of `Augmentation`.
+    `augmentation` has some fields of `Augmentation`. With `epochs`, the default of `min_steps` is 0.
     """
 
     epochs: int | None
@@ -165,6 +166,8 @@ class Recipe:
             for name, value in options.items()
             if name in RecipeOptions.__annotations__ and value is not None
         }
+        if "epochs" in chosen:
+            chosen.setdefault("min_steps", 0)
         ranges = asdict(self.augmentation)
         if unknown := sorted(chosen.get("augmentation", {}).keys() - ranges.keys()):
             raise UsageError(f"the augmentation has no {unknown[0]!r}", remedy=f"give one of {', '.join(ranges)}")
@@ -219,7 +222,7 @@ def default_recipe(
     if not drops_patches:
         recipe = replace(recipe, patch_dropout=0.0)
     if not has_attention:
-        recipe = replace(recipe, head_rate_factor=TRAINED_HEAD_RATE_FACTOR)
+        recipe = replace(recipe, head_rate_factor=TRAINED_HEAD_RATE_FACTOR, min_steps=CNN_MIN_STEPS)
     if has_batchnorm and not has_attention:
         recipe = replace(recipe, learning_rate=CNN_LEARNING_RATE, max_learning_rate=MAX_LEARNING_RATE)
     return recipe

@@ -23,7 +23,8 @@ LearningRateOption = Annotated[
 MinStepsOption = Annotated[
     int | None,
     typer.Option(
-        help="Steps for which a small hospital repeats its images, up to 50 times. More steps leak more. Default: 0."
+        help="Steps for which a small hospital repeats its images, up to 50 times. More steps leak more. "
+        "Default: 200 for a CNN without --epochs, otherwise 0."
     ),
 ]
 AugmentOption = Annotated[

@@ -5,7 +5,7 @@ from dataclasses import asdict
 
 import pytest
 
-from datavector.artifacts.training_recipe import Augmentation, Recipe
+from datavector.artifacts.training_recipe import Augmentation, Recipe, default_recipe
 from datavector.errors import UsageError
 
 
@@ -63,3 +63,13 @@ def test_invalid_option_names_the_valid_values(options, remedy):
     with pytest.raises(UsageError) as caught:
         Recipe().with_options(options)
     assert remedy in caught.value.remedy
+
+
+@pytest.mark.parametrize(
+    ("has_attention", "options", "steps"), [(True, {}, 0), (False, {}, 200), (False, {"epochs": 2}, 0)]
+)
+def test_only_a_cnn_with_its_default_epochs_has_a_minimum_of_steps(has_attention, options, steps):
+    recipe = default_recipe(
+        is_dinov2=False, has_attention=has_attention, has_batchnorm=False, drops_patches=False, any_orientation=False
+    )
+    assert recipe.with_options(options).min_steps == steps
