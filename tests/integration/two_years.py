@@ -126,7 +126,7 @@ class TwoYears:
         self._move("other-backbone", "--architecture", "timm/test_vit", "--size", "32")
         self._withdraw("north")
         self.check()
-        assert "north : withdrawn" in self._page()
+        assert "north, west : withdrawn" in self._page()
 
     def _join(self, hospital: str, days: int) -> None:
         self._command("certs", "issue", "--hospital", hospital, "--days", str(days))
