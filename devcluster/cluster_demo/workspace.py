@@ -17,7 +17,9 @@ CLUSTER = FOLDER / "cluster"  # what lasts as long as the cluster
 PROGRAMS = CLUSTER / "bin"
 KUBECONFIG = CLUSTER / "kubeconfig"
 
-IMAGES_BY_OWNER = {"north": {"train": 100, "test": 50}, "south": {"train": 100, "test": 50}, "reference": {"train": 40}}
+HOSPITALS = ("north", "south")
+IMAGES_BY_SPLIT = {"train": 100, "test": 50}
+REFERENCE_IMAGES = 30  # from each hospital's camera; a detector that knows only a third camera refuses their images
 # Variables that would point a command to another cluster or namespace, or change its settings.
 IGNORED_PREFIXES = ("HELM_KUBE", "HELM_NAMESPACE", "KUBERNETES_MASTER", "DATAVECTOR_")
 
@@ -33,9 +35,11 @@ def reset() -> None:
         else:
             path.unlink()
     print_text(f"Drawing synthetic skin lesions into {DATA}")
-    for clinic, (owner, counts) in enumerate(IMAGES_BY_OWNER.items()):
-        groups = [ImageGroup(split, clinic, count, equal_shares(LABELS)) for split, count in counts.items()]
-        generate_groups(DATA / owner, groups, seed=0)
+    for clinic, hospital in enumerate(HOSPITALS):
+        groups = [ImageGroup(split, clinic, count, equal_shares(LABELS)) for split, count in IMAGES_BY_SPLIT.items()]
+        generate_groups(DATA / hospital, groups, seed=0)
+    groups = [ImageGroup("train", clinic, REFERENCE_IMAGES, equal_shares(LABELS)) for clinic in range(len(HOSPITALS))]
+    generate_groups(DATA / "reference", groups, seed=1)
     for path in (DATA, *DATA.rglob("*")):  # the agents run as another user
         path.chmod(0o755 if path.is_dir() else 0o644)
     shutil.copy(min(DATA.glob("north/test/melanoma/*")), FOLDER / "melanoma.jpg")
