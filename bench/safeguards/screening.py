@@ -21,7 +21,7 @@ import torch
 from numpy.typing import NDArray
 
 from aggregator.pipeline.harmful_vectors import is_significantly_worse
-from aggregator.pipeline.release_head import ADAPTATION_PENALTY
+from aggregator.pipeline.release_head import adapt
 from aggregator.pipeline.swapped_labels import SwapTest
 from bench.common.simulation import create_simulation_parser, open_simulation
 from bench.common.tables import print_table
@@ -84,7 +84,7 @@ class Pool:
         held_out, train = np.split(drawn, [round(HELD_OUT_FRACTION * len(drawn))])
         labels = self.samples.labels
         base_head = fit_shared_head(self.classes, self.base_features[train], labels[train], (), seed=0)
-        adapted = self.shared_head.fit(self.merged_features[train], labels[train], (), penalty=ADAPTATION_PENALTY)
+        adapted = adapt(self.shared_head, self.merged_features[train], labels[train], ())
         baseline = evaluate_logits(labels[held_out], base_head.logits(self.base_features[held_out]))
         results = evaluate_logits(labels[held_out], adapted.logits(self.merged_features[held_out]))
         return is_significantly_worse(results, balanced_accuracy(baseline.confusion))

@@ -81,9 +81,12 @@ class LinearHead:
             return self._fit_ridge(features, labels, penalty)
         case_features = np.stack([case.mean(axis=0) for case in np.split(features, np.cumsum(case_sizes)[:-1])])
         fit = self._fit_ridge if self.classes.is_multilabel else self._fit_one_vs_rest
-        head = fit(case_features, labels, penalty)
-        offsets = fit_bias_offsets(head.sample_logits(features, case_sizes), labels, self.classes.softmax_size)
-        return replace(head, bias=head.bias + offsets)
+        return fit(case_features, labels, penalty).balance(features, labels, case_sizes)
+
+    def balance(self, features: FloatArray, labels: Labels, case_sizes: CaseSizes) -> LinearHead:
+        """Shift the biases by `fit_bias_offsets`, so that the head favours no class of these samples."""
+        offsets = fit_bias_offsets(self.sample_logits(features, case_sizes), labels, self.classes.softmax_size)
+        return replace(self, bias=self.bias + offsets)
 
     def _fit_ridge(self, features: FloatArray, labels: Labels, penalty: float) -> LinearHead:
         samples, class_indices = known_labels(labels)
@@ -105,32 +108,34 @@ class LinearHead:
 def fit_bias_offsets(logits: FloatArray, labels: Labels, softmax_size: int) -> FloatArray:
     """Fit logit offsets with which each class is predicted as often as it occurs, in expectation.
 
-    Log-mean-exp pooling gives a lower logit when few images show a class than when many do. A head that was solved from
-    pooled features would therefore too rarely predict findings that appear in only a few slices. The offsets are fitted
-    by iterative scaling, with all classes weighted equally.
+    Least squares too rarely predicts a class that lies between others, such as a middle grade. And log-mean-exp pooling
+    gives a lower logit to a finding that appears in only a few slices. The offsets are fitted by iterative scaling, with
+    all classes weighted equally. A class without samples takes no part, and keeps its logit against the others' mean.
 
     Args:
-        logits: Case logits `(num_cases, num_classes)`.
-        labels: Labels of those cases.
+        logits: Of images or cases, `(num_samples, num_classes)`.
+        labels: Of those samples.
         softmax_size: Number of mutually exclusive classes in each softmax group.
 
     Returns:
         float32 `(num_classes,)`.
     """
     num_classes = logits.shape[1]
-    cases, class_indices = known_labels(labels)
+    samples, class_indices = known_labels(labels)
     class_counts = np.bincount(class_indices, minlength=num_classes)
     group_classes = competing_classes(class_indices, softmax_size)
-    group_logits = np.take_along_axis(logits.astype(np.float64)[cases], group_classes, axis=1)
+    group_logits = np.take_along_axis(logits.astype(np.float64)[samples], group_classes, axis=1)
     true_class_counts = class_counts[class_indices][:, None]
 
     is_fitted = (class_counts > 0) & has_competing_classes(class_counts, softmax_size)
 
-    offsets = np.zeros(num_classes)
+    offsets = np.where(class_counts > 0, 0.0, -np.inf)
     for _ in range(BIAS_OFFSET_ITERATIONS):
         probabilities = softmax(group_logits + offsets[group_classes], softmax_size)
-        # The cases of each class have a total weight of 1, so the target for every predicted mass is 1.
+        # The samples of each class have a total weight of 1, so the target for every predicted mass is 1.
         predicted_mass = np.zeros(num_classes)
         np.add.at(predicted_mass, group_classes, probabilities / true_class_counts)
         offsets[is_fitted] -= np.log(predicted_mass[is_fitted])
-    return offsets.astype(np.float32)
+    groups = np.ma.masked_array(offsets, ~is_fitted).reshape(-1, softmax_size)
+    centred: FloatArray = (groups - groups.mean(axis=1, keepdims=True)).filled(0).ravel().astype(FLOAT)
+    return centred
