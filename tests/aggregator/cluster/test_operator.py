@@ -33,7 +33,7 @@ def test_uploads_become_ready_version_and_withdrawal_falls_back_to_earlier_versi
     arrive(small_base, "west")
     first = space.until(lambda: in_phase(space, "Ready"), why=operator.tail)[0]
     space.until_condition(f"modelversions/{first}", "Ready", why=operator.tail)
-    assert verify_release(store.release(first)).ok
+    space.until(lambda: verify_release(store.release(first)).ok)  # its pages are rewritten when the update ends
     space.until(
         lambda: all(data_vector["status"].get("mergedIn") == [first] for data_vector in space.items("datavectors"))
     )
@@ -66,7 +66,8 @@ def test_evaluations_are_recorded_and_the_release_is_signed_again(
     evaluated = {"north", "south"}
     path = f"modelversions/{first}"
     space.until(lambda: set(space.get(path)["status"]["evaluation"]["hospitals"]) == evaluated, why=operator.tail)
-    assert verify_release(store.release(first), authority / "ca.crt").ok, "it is signed, and signed again"
+    space.until(lambda: space.get(path)["status"]["interim"] is False, why=operator.tail)
+    space.until(lambda: verify_release(store.release(first), authority / "ca.crt").ok, why=operator.tail)
 
     north = f"datavectors/{space.items('datavectors')[0]['metadata']['name']}"
     space.patch(north, {"spec": {"consent": "Withdrawn"}})
