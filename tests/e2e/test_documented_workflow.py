@@ -471,7 +471,11 @@ def serving_section(platform: Terminal) -> Iterator[str]:
         "helm upgrade aggregator charts/aggregator --namespace datavector --values aggregator.yaml "
         f"--set {SERVING} --wait"
     )
-    replacements = {"8080": str(free_port()), "lesions": "brain-mri", "v1/predict": "v1/predict/brain-mri"}
+    replacements = {
+        "8080": str(free_port()),
+        "v1/predict": "v1/predict/brain-mri",
+        """grep -v '"interim":true'""": "grep .",  # an update may be running
+    }
     yield section(page(GUIDE, replacements), "Request a prediction")
     platform.close()
 
