@@ -17,8 +17,8 @@ OLDER_VERSIONS = "older versions with these uploads are revoked too, although th
 UNLISTED = "no request lists an upload that has the patient, so run `datavector patient erase` again"
 UNSENT = "the aggregator has NOT confirmed the request, so run the agent"
 WAITING = (
-    "the aggregator withdraws the uploads two minutes after it serves a model without them, or else at the deadline. "
-    "Its status says who is missing, and the agent hears of it at its next connection"
+    "the aggregator withdraws the uploads once it serves a model without them and the hospitals have had time to "
+    "switch, or else at the deadline. Its status says who is missing, and the agent hears of it at its next connection"
 )
 MAX_DELAY = timedelta(hours=1)
 LEFT_TO_PEOPLE = (

@@ -967,7 +967,7 @@ def test_retraining_that_is_asked_for_again_gives_another_vector(without_retrain
 def test_record_waits_for_the_copies_of_the_images_of_this_patient_alone(alone, receiver, caplog):
     patient = exclude(alone)
     erase(alone, patient)
-    assert "so let it run; the aggregator withdraws the uploads two minutes after" in missing(alone, patient)
+    assert "so let it run; the aggregator withdraws the uploads once it serves a model" in missing(alone, patient)
     receiver.reconcile()
     alone.run(3)
     assert "earlier uploads still contain" not in caplog.text
