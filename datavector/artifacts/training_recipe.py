@@ -46,7 +46,7 @@ class UnknownRecipe(ValueError):
 class RecipeOptions(TypedDict, total=False):
     """The fields of `Recipe` that the coordinator chooses. None keeps the default.
 
-    `augmentation` has some fields of `Augmentation`. With `epochs`, the default of `min_steps` is 0.
+    `augmentation` has some fields of `Augmentation`.
     """
 
     epochs: int | None
@@ -166,8 +166,6 @@ class Recipe:
             for name, value in options.items()
             if name in RecipeOptions.__annotations__ and value is not None
         }
-        if "epochs" in chosen:
-            chosen.setdefault("min_steps", 0)
         ranges = asdict(self.augmentation)
         if unknown := sorted(chosen.get("augmentation", {}).keys() - ranges.keys()):
             raise UsageError(f"the augmentation has no {unknown[0]!r}", remedy=f"give one of {', '.join(ranges)}")

@@ -24,7 +24,7 @@ MinStepsOption = Annotated[
     int | None,
     typer.Option(
         help="Steps for which a small hospital repeats its images, up to 50 times. More steps leak more. "
-        "Default: 200 for a CNN without --epochs, otherwise 0."
+        "Default: 200 for a CNN, otherwise 0."
     ),
 ]
 AugmentOption = Annotated[

@@ -66,9 +66,9 @@ def test_invalid_option_names_the_valid_values(options, remedy):
 
 
 @pytest.mark.parametrize(
-    ("has_attention", "options", "steps"), [(True, {}, 0), (False, {}, 200), (False, {"epochs": 2}, 0)]
+    ("has_attention", "options", "steps"), [(True, {}, 0), (False, {}, 200), (False, {"epochs": 2}, 200)]
 )
-def test_only_a_cnn_with_its_default_epochs_has_a_minimum_of_steps(has_attention, options, steps):
+def test_only_a_cnn_has_a_minimum_of_steps(has_attention, options, steps):
     recipe = default_recipe(
         is_dinov2=False, has_attention=has_attention, has_batchnorm=False, drops_patches=False, any_orientation=False
     )
