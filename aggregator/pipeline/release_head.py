@@ -1,4 +1,4 @@
-"""The head of a release: a ridge classifier on the reference set, shrunk towards the shared head, with balanced biases.
+"""The head of a release: the shared head, adapted to the reference set.
 
 A merge moves the features, and without this fit the top class is often wrong. Hospitals never train from the adapted
 head, because vectors add up only if they serve the same classifier.
@@ -21,16 +21,12 @@ from datavector.artifacts.reference_images import ReferenceImages, load_referenc
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.artifacts.weights_files import replace_tensors
 from datavector.evaluation.patient_counts import EvaluationResults, evaluate_logits
-from datavector.head.case_pooling import CaseSizes
+from datavector.head.adaptation import adapt_head
 from datavector.head.linear import LinearHead
-from datavector.labels import Labels, count_labels, has_competing_classes
+from datavector.labels import count_labels, has_competing_classes
 from datavector.release.graph.onnx_graph import extract_features
 from datavector.release.schema import HeadOrigin
 from datavector.utils.fs import atomic_write
-
-# In units of the mean feature variance. The hospitals have trained the features for the shared head on far more images
-# than the reference set has, so a fit that strays from that head ranks worse.
-ADAPTATION_PENALTY = 200.0
 
 
 @dataclass(frozen=True, eq=False)
@@ -60,7 +56,7 @@ class ReleaseHead:
         features = extract_features(base, merged, reference.images)
         is_image_held_out = np.repeat(reference.held_out, reference.sizes if len(reference.sizes) else 1)
         train = reference.subset(np.flatnonzero(~reference.held_out))
-        head = adapt(shared, features[~is_image_held_out], train.labels, train.sizes.tolist())
+        head = adapt_head(shared, features[~is_image_held_out], train.labels, train.sizes.tolist())
         if has_competing_classes(count_labels(train.labels, len(base.classes)), base.classes.softmax_size).any():
             origin = {"kind": "site", "images": len(train.labels)}
 
@@ -68,11 +64,6 @@ class ReleaseHead:
         held_out = reference.subset(np.flatnonzero(reference.held_out))
         logits = head.sample_logits(features[is_image_held_out], held_out.sizes.tolist())
         return cls(head, origin, evaluate_logits(held_out.labels, logits), features)
-
-
-def adapt(shared: LinearHead, features: FloatArray, labels: Labels, case_sizes: CaseSizes) -> LinearHead:
-    """Fit the shared head to a merged model's features of reference samples."""
-    return shared.fit(features, labels, case_sizes, penalty=ADAPTATION_PENALTY).balance(features, labels, case_sizes)
 
 
 def write_release_weights(

@@ -21,7 +21,6 @@ import torch
 from numpy.typing import NDArray
 
 from aggregator.pipeline.harmful_vectors import is_significantly_worse
-from aggregator.pipeline.release_head import adapt
 from aggregator.pipeline.swapped_labels import SwapTest
 from bench.common.simulation import create_simulation_parser, open_simulation
 from bench.common.tables import print_table
@@ -33,6 +32,7 @@ from datavector.artifacts.safetensors_io import FloatArray
 from datavector.base_creation.warm_start import HELD_OUT_FRACTION
 from datavector.evaluation.classification import balanced_accuracy
 from datavector.evaluation.patient_counts import evaluate_logits
+from datavector.head.adaptation import adapt_head
 from datavector.head.linear import LinearHead
 from datavector.head.shared import fit_shared_head
 from datavector.merge import MergeInput, merge_vector_files
@@ -84,7 +84,7 @@ class Pool:
         held_out, train = np.split(drawn, [round(HELD_OUT_FRACTION * len(drawn))])
         labels = self.samples.labels
         base_head = fit_shared_head(self.classes, self.base_features[train], labels[train], (), seed=0)
-        adapted = adapt(self.shared_head, self.merged_features[train], labels[train], ())
+        adapted = adapt_head(self.shared_head, self.merged_features[train], labels[train], ())
         baseline = evaluate_logits(labels[held_out], base_head.logits(self.base_features[held_out]))
         results = evaluate_logits(labels[held_out], adapted.logits(self.merged_features[held_out]))
         return is_significantly_worse(results, balanced_accuracy(baseline.confusion))

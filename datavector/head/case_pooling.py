@@ -40,6 +40,11 @@ def pool_logits(logits: FloatArray, case_sizes: CaseSizes, *, is_multilabel: boo
     return np.stack([_log_mean_exp(case) for case in cases]).astype(logits.dtype)
 
 
+def mean_of_cases(features: FloatArray, case_sizes: CaseSizes) -> FloatArray:
+    """Average the images' features `(num_images, num_features)` over each case."""
+    return np.stack([case.mean(axis=0) for case in _split_cases(features, case_sizes)])
+
+
 def pooling_weights(logits: FloatArray, case_sizes: CaseSizes, *, is_multilabel: bool) -> FloatArray:
     """Compute each image's weight in its case's logits: softmax(r * z) over the images of the case.
 

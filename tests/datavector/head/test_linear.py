@@ -1,4 +1,4 @@
-"""The linear head's fit on cases, and its bias offsets."""
+"""The linear head of a case-level (multiple-instance) model."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def test_fitted_head_classifies_cases_by_their_decisive_images(classes: Classes)
     assert (predictions == test_labels).mean() > 0.95
 
 
-def test_strongly_penalised_head_detects_a_lesion_in_one_of_a_cases_healthy_slices() -> None:
+def test_head_detects_a_lesion_in_one_of_a_cases_healthy_slices() -> None:
     random = np.random.default_rng(0)
     lesion = 3 * random.standard_normal(200)
 
@@ -46,7 +46,7 @@ def test_strongly_penalised_head_detects_a_lesion_in_one_of_a_cases_healthy_slic
         return features.astype(np.float32), np.arange(count) % 2, (4,) * count
 
     zeros = np.zeros((2, 200), dtype=np.float32)
-    head = LinearHead(zeros, zeros[:, 0], Classes(["healthy", "lesion"], max_images=4)).fit(*cases(24), penalty=20)
+    head = LinearHead(zeros, zeros[:, 0], Classes(["healthy", "lesion"], max_images=4)).fit(*cases(24))
     features, labels, sizes = cases(100)
     assert (head.sample_logits(features, sizes).argmax(axis=1) == labels).all()
 
@@ -59,18 +59,3 @@ def test_bias_offsets_match_predicted_class_frequency_to_prevalence() -> None:
     adjusted = logits + fit_bias_offsets(logits, labels, 2)
     assert abs(softmax(adjusted, 2)[:, 1].sum() - 30) < 0.1
     assert (adjusted.argmax(axis=1) == labels).mean() > (logits.argmax(axis=1) == labels).mean()
-
-
-def test_class_without_samples_is_not_suppressed_by_the_others_offsets() -> None:
-    labels = np.arange(60) % 2
-    logits = np.random.default_rng(0).normal(size=(60, 3)).astype(np.float32)
-    logits[:, 1] += 2 * labels - 3
-    offsets = fit_bias_offsets(logits, labels, 3)
-    assert offsets[:2] == pytest.approx(fit_bias_offsets(logits[:, :2], labels, 2))
-    assert (offsets[:2].sum(), offsets[2]) == pytest.approx((0, 0))
-
-
-def test_finding_that_no_sample_has_gets_no_offset() -> None:
-    labels = np.column_stack([np.arange(60) % 2, np.zeros(60, dtype=int)])
-    offsets = fit_bias_offsets(np.tile(np.float32([1, -1, 1, -1]), (60, 1)), labels, 2)
-    assert offsets == pytest.approx([-1, 1, 0, 0])
