@@ -236,7 +236,7 @@ class Participant:
             limits.evaluation_refusal = obstacle
             return limits
         # `is_starved`: the training keeps restarting because patients keep being excluded, so it may never finish.
-        # Report that as a failure, so that the aggregator stops waiting for it.
+        # Report that as a failure, so that the status shows why this hospital is late.
         if not failure and self.can_train and is_starved(self.agent.state):
             failure = Cause.OTHER
         if not self.agent.settings.offline_dir:  # every bundle would repeat it

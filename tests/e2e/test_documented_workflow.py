@@ -474,6 +474,7 @@ def serving_section(platform: Terminal) -> Iterator[str]:
     replacements = {
         "8080": str(free_port()),
         "v1/predict": "v1/predict/brain-mri",
+        "--fail ": "",  # the tests also read errors
         """grep -v '"interim":true'""": "grep .",  # an update may be running
     }
     yield section(page(GUIDE, replacements), "Request a prediction")
