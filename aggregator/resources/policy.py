@@ -254,7 +254,7 @@ class PolicyStatus(FrozenModel):
         "the store has room for another vector. Described: the intended use is stated. Guarded: the deny list is "
         "valid. ConsentConfirmed: every contributor's withdrawals have arrived since the last restore. "
         "BaseModelCurrent: the base model is not retired. UploadsUsed: nothing is quarantined or left out. "
-        "AgentsWorking: no member reports a failure. ErasuresDone: no erasure is open.",
+        "AgentsWorking: no member reports a failure. ErasuresDone: no erasure waits for anyone.",
     )
 
 
