@@ -24,7 +24,7 @@ DEFAULT_BATCH_SIZE = 16
 MAX_CASE_SLOTS = 4  # a case counts as at most this many images towards the batch size
 MAX_NOISE = 0.5
 TRAINED_HEAD_RATE_FACTOR = 6.0
-SHORT_EPOCHS = 5  # longer training is measured only with DINOv2
+CNN_EPOCHS = 5
 CNN_LEARNING_RATE = 3e-4  # with ResNet-18, 1e-3 is no better
 
 
@@ -202,25 +202,20 @@ class Recipe:
 DEFAULT_RECIPE = Recipe()
 
 
-def default_recipe(
-    *, is_dinov2: bool, has_attention: bool, has_batchnorm: bool, drops_patches: bool, any_orientation: bool
-) -> Recipe:
+def default_recipe(*, has_attention: bool, has_batchnorm: bool, drops_patches: bool, any_orientation: bool) -> Recipe:
     """Return the recipe for a network, without its noise, which is measured.
 
     Args:
-        is_dinov2: the network is a built-in DINOv2.
         has_attention: it is a transformer, whose head is fixed. A CNN would learn little against a fixed head.
         has_batchnorm: a CNN with BatchNorm needs a higher learning rate than a transformer or ConvNeXt.
         drops_patches: the network supports patch dropout.
         any_orientation: the images have no canonical orientation, as in dermoscopy, and may be rotated by any angle.
     """
     recipe = Recipe(augmentation=Augmentation(degrees=180)) if any_orientation else DEFAULT_RECIPE
-    if not is_dinov2:
-        recipe = replace(recipe, epochs=SHORT_EPOCHS)
     if not drops_patches:
         recipe = replace(recipe, patch_dropout=0.0)
     if not has_attention:
-        recipe = replace(recipe, head_rate_factor=TRAINED_HEAD_RATE_FACTOR, min_steps=CNN_MIN_STEPS)
+        recipe = replace(recipe, epochs=CNN_EPOCHS, head_rate_factor=TRAINED_HEAD_RATE_FACTOR, min_steps=CNN_MIN_STEPS)
     if has_batchnorm and not has_attention:
         recipe = replace(recipe, learning_rate=CNN_LEARNING_RATE, max_learning_rate=MAX_LEARNING_RATE)
     return recipe

@@ -173,7 +173,6 @@ def _choose_recipe(backbone: Backbone) -> Recipe:
     network = backbone.network
     is_dinov2 = backbone.architecture in DINOV2_CONFIGS
     return default_recipe(
-        is_dinov2=is_dinov2,
         has_attention=any("Attention" in type(module).__name__ for module in network.modules()),
         has_batchnorm=bool(batchnorm_modules(network)),
         drops_patches=is_dinov2 or (isinstance(network, TimmClassifier) and is_plain_vit(network.backbone)),

@@ -66,10 +66,11 @@ def test_invalid_option_names_the_valid_values(options, remedy):
 
 
 @pytest.mark.parametrize(
-    ("has_attention", "options", "steps"), [(True, {}, 0), (False, {}, 200), (False, {"epochs": 2}, 200)]
+    ("has_attention", "options", "length"),
+    [(True, {}, (12, 0)), (False, {}, (5, 200)), (False, {"epochs": 8}, (8, 200))],
 )
-def test_only_a_cnn_has_a_minimum_of_steps(has_attention, options, steps):
+def test_transformer_trains_more_epochs_and_cnn_has_a_minimum_of_steps(has_attention, options, length):
     recipe = default_recipe(
-        is_dinov2=False, has_attention=has_attention, has_batchnorm=False, drops_patches=False, any_orientation=False
-    )
-    assert recipe.with_options(options).min_steps == steps
+        has_attention=has_attention, has_batchnorm=False, drops_patches=False, any_orientation=False
+    ).with_options(options)
+    assert (recipe.epochs, recipe.min_steps) == length
