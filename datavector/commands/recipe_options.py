@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 EpochsOption = Annotated[
     int | None,
-    typer.Option(min=1, help="Passes over a hospital's images in each training. Default: 12 for DINOv2, otherwise 5."),
+    typer.Option(min=1, help="Passes over a hospital's images in each training. Default: 5 for a CNN, otherwise 12."),
 ]
 LearningRateOption = Annotated[
     float | None,
