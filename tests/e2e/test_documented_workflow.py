@@ -136,7 +136,7 @@ def test_inference_server_matches_hospitals_local_prediction(
     assert "prevalence_population" not in local | remote
     assert remote["status"] == local["status"] == "classified"
     assert probabilities(remote) == pytest.approx(probabilities(local))
-    assert "HTTP/1.1 401" in platform.type(predict_command.replace("$(cat token)", "wrong") + " --include")
+    assert "HTTP/1.1 401" in platform.type(predict_command.replace('"$(cat token)"', "wrong --include"))
     assert aggregator.kubectl("exec", "deployment/aggregator-serving", "--", "ls", "/store").split() == [
         "overview",
         "releases",
