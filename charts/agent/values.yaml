@@ -112,7 +112,7 @@ base: ""
 
 # How the base model is fine-tuned.
 training:
-  # Passes over the training images. 0 follows the base model's recipe.
+  # Passes over the training images. 0 follows the base model's recipe, with its minimum of steps.
   epochs: 0
   # Images per step, summed over all GPUs. A case counts as at most four images.
   batchSize: 16

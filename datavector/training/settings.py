@@ -20,7 +20,7 @@ class TrainSettings(Section):
     epochs: int = Field(
         default=0,
         ge=0,
-        description="Passes over the training images. 0 follows the base model's recipe.",
+        description="Passes over the training images. 0 follows the base model's recipe, with its minimum of steps.",
     )
     batch_size: int = Field(
         default=DEFAULT_BATCH_SIZE,
