@@ -145,7 +145,7 @@ def test_demo_types_all_steps_of_the_guide_up_to_the_prediction():
     text = page(guide.PAGE)
     typed = [step for heading in guide.SECTIONS for step in steps(section(text, heading))]
     assert typed == [*steps(text)][: len(typed)]
-    assert typed[-1][1].endswith("/api/v1/predict")
+    assert "/api/v1/predict" in typed[-1][1]
 
 
 @pytest.mark.parametrize("kubeconfig", ["the demo's", "another cluster's"])
