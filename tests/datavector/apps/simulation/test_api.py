@@ -23,7 +23,8 @@ from tests.integration.conftest import draw_images
 
 
 def test_simulate_reports_default_rows_and_release_reproduces_merged_accuracy(simulate, images, tmp_path):
-    result = simulate(reference_images=str(images / "aggregator"))
+    as_served = {"training.precision": "float32"}  # some CPUs would score in bfloat16, which can decide a close image
+    result = simulate(reference_images=str(images / "aggregator"), settings=as_served)
     kinds = ["base", "alone", "alone", "sum", "merged", "merged", "fed3r", "pooled"]
     assert [row.kind for row in result.rows] == kinds
     assert [row.uploads and row.uploads.times for row in result.rows] == [0, 0, 0, 1, 1, 2, None, None]
