@@ -1,5 +1,7 @@
-# Everything that a developer or a newcomer does, one target each. Needs Python 3.11 to 3.14, make and a package index.
-PYTHON ?= python3
+# Everything that a developer or a newcomer does, one target each. Needs Python 3.14, make and a package index.
+# The newest Python that ONNX Runtime has a build for.
+PYTHON_VERSION := $(shell cat $(dir $(MAKEFILE_LIST)).python-version)
+PYTHON ?= python$(PYTHON_VERSION)
 VENV   := .venv
 BIN    := $(VENV)/bin
 # What .venv has: enough for `make demo`, for `make demo-cluster`, or everything.
@@ -161,13 +163,14 @@ values: $(READY)        ## charts' values and tables of settings, from agent/set
 
 lock:                   ## the newest versions that pyproject.toml allows, with hashes, for development, CI and images
 	PYTHON=$(PYTHON) TORCH_BACKEND= sh images/install.sh .cache/lock uv
-	.cache/lock/bin/uv pip compile --quiet --universal --python-version 3.11 --extra dev --extra gpu --upgrade --generate-hashes \
+	.cache/lock/bin/uv pip compile --quiet --universal --python-version $(PYTHON_VERSION) --extra dev --extra gpu --upgrade --generate-hashes \
 	  --constraints images/lock-limits.txt --no-annotate --no-header --output-file $(LOCK) pyproject.toml
 	.cache/lock/bin/python tests/tools/check_wheels.py
 
 INSTALL_LOG := .cache/install.log
 define install
-	@$(PYTHON) -c 'import sys; sys.exit(not (3, 11) <= sys.version_info < (3, 15) and "Python 3.11 to 3.14 is needed: give make one, as in PYTHON=python3.13")'
+	@$(PYTHON) --version 2>&1 | grep -qF 'Python $(PYTHON_VERSION).' \
+	  || { echo "Python $(PYTHON_VERSION) is needed: install it, or give make its path, as in PYTHON=/opt/python/bin/python3" >&2; exit 1; }
 	@echo "Installing into $(VENV), which can take some minutes (details in $(INSTALL_LOG))"
 	@mkdir -p $(dir $(INSTALL_LOG))
 	@PYTHON=$(PYTHON) sh images/install.sh $(VENV) --editable '$(1)' $(2) \
@@ -175,7 +178,7 @@ define install
 	@touch $@
 endef
 
-$(USABLE): pyproject.toml $(LOCK) images/install.sh $(wildcard images/excludes.txt)
+$(USABLE): pyproject.toml $(wildcard .python-version) $(LOCK) images/install.sh $(wildcard images/excludes.txt)
 	@rm -rf $(VENV)
 	$(call install,.[demo])
 

@@ -13,12 +13,8 @@ if [ "$(id -u)" = 0 ] && command -v apt-get >/dev/null && ! dpkg -s $packages >/
   { apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends $packages; } \
     >/dev/null || echo "not all packages can be installed: $packages" >&2
 fi </dev/null &
-# The tests are bound by the CPU. An optimised build of Python is a sixth faster than one from pyenv, and the Go programs
-# (Kubernetes, Helm, Prometheus) collect garbage less often.
+# The tests are bound by the CPU, so the Go programs (Kubernetes, Helm, Prometheus) collect garbage less often.
 export GOGC=400
-if micromamba create --quiet --yes --prefix "$PWD/.cache/python" --override-channels --channel conda-forge python=3.11 >/dev/null; then
-  export PYTHON=$PWD/.cache/python/bin/python
-fi
 time make .venv/.ready
 .venv/bin/uv pip install --quiet --python .venv openvino
 export MODEL_SIGNING=$PWD/.cache/signing/bin/model_signing  # OpenSSF's tool, which must accept our signatures

@@ -20,11 +20,13 @@ from typing import Any
 
 from devcluster import ROOT
 from devcluster.local.node import CTR
+from devcluster.programs import CONDA_FORGE
 from devcluster.setup_commands import progress, run, succeeds
 
-PACKAGES = "python3,python3-venv,ca-certificates,coreutils,dash,findutils,grep,libstdc++6,mawk,sed,tar"
+PYTHON = f"python={sysconfig.get_python_version()}"  # conda-forge's, because Debian's is older
+PACKAGES = "ca-certificates,coreutils,dash,findutils,grep,libstdc++6,mawk,sed,tar"
 CA_BUNDLE = "etc/ssl/certs/ca-certificates.crt"  # the S3 client needs one even for plain HTTP
-BASE = f"localhost/python:{hashlib.sha256(f'{PACKAGES},{CA_BUNDLE}'.encode()).hexdigest()[:12]}"
+BASE = f"localhost/python:{hashlib.sha256(f'{PYTHON},{PACKAGES},{CA_BUNDLE}'.encode()).hexdigest()[:12]}"
 
 HOST_MOUNT = Path("/lent")  # in builds and containers
 BYTECODE = f"PYTHONPYCACHEPREFIX={HOST_MOUNT}/bytecode"  # .venv's bytecode, plus what containers compile
@@ -145,12 +147,13 @@ def _arguments(image: Image, default_base: str = "") -> list[str]:
 
 
 def _make_base() -> None:
-    """Build the base image from Debian packages, once per machine, without running their install scripts."""
+    """Build the base image once per machine: Debian's packages without their install scripts, and Python."""
     if succeeds("buildah", "inspect", "--type=image", BASE):
         return
     with _mounted() as (container, root):
         run("mmdebstrap", "--variant=extract", f"--include={PACKAGES}", "bookworm", root)
-        (Path(root) / "usr/bin/python").symlink_to("python3")
+        prefix = [f"--prefix={root}/usr/local", "--relocate-prefix=/usr/local", "--always-copy"]
+        run("micromamba", "create", "--yes", "--quiet", *prefix, *CONDA_FORGE, PYTHON)
         (Path(root) / "usr/bin/awk").symlink_to("mawk")
         certificates = sorted(Path(root).glob("usr/share/ca-certificates/mozilla/*.crt"))
         (Path(root) / CA_BUNDLE).write_bytes(b"".join(path.read_bytes() for path in certificates))

@@ -23,6 +23,7 @@ PACKAGES = (
     "kubernetes-helm=3.19.0",
     "minio-server=2025.01.20.14.49.07",
 )
+CONDA_FORGE = ("--override-channels", "--channel=conda-forge")
 
 
 class NoCluster(DataVectorError):
@@ -48,8 +49,7 @@ def install(packages: tuple[str, ...] = PACKAGES) -> Path:
             print(f"installing {', '.join(packages)}, once", file=sys.stderr)
             with tempfile.TemporaryDirectory(dir=cache(), prefix="installing-") as unfinished:
                 create = ["micromamba", "create", "--yes", "--quiet", f"--prefix={unfinished}/made"]
-                channel = ["--override-channels", "--channel=conda-forge"]
-                result = subprocess.run([*create, *channel, *packages], capture_output=True, text=True, check=False)
+                result = subprocess.run([*create, *CONDA_FORGE, *packages], capture_output=True, text=True, check=False)
                 if result.returncode:
                     last_line = (result.stderr.strip() or f"exit code {result.returncode}").splitlines()[-1]
                     raise NoCluster(

@@ -22,7 +22,7 @@ jobs:
       - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09  # v5
         with: {persist-credentials: false}
       - uses: actions/setup-python@ece7cb06caefa5fff74198d8649806c4678c61a1  # v6
-        with: {python-version: "3.11"}
+        with: {python-version-file: .python-version}
       - run: make check
 
   test:
@@ -32,11 +32,11 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - {python: "3.11", target: test-all}
-          - {python: "3.14", target: demo test}
-          - {python: "3.13", target: test, system: macos-15}
-          - {python: "3.11", target: test-oldest}
-          - {python: "3.11", target: test-released}
+          - {target: test-all}
+          - {target: demo test}
+          - {target: test, system: macos-15}
+          - {target: test-oldest}
+          - {target: test-released}
     env:
       CI: "true"  # property tests draw the same examples in every run
       FORBID_SKIPS: ${{ (matrix.target == 'test-all' || matrix.target == 'test-released') && '1' || '' }}
@@ -44,7 +44,7 @@ jobs:
       - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09  # v5
         with: {persist-credentials: false}
       - uses: actions/setup-python@ece7cb06caefa5fff74198d8649806c4678c61a1  # v6
-        with: {python-version: "${{ matrix.python }}"}
+        with: {python-version-file: .python-version}
       - if: matrix.target == 'test-all'
         run: |
           sudo apt-get update && sudo apt-get install --yes --no-install-recommends prometheus
@@ -85,7 +85,7 @@ jobs:
       - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09  # v5
         with: {persist-credentials: false}
       - uses: actions/setup-python@ece7cb06caefa5fff74198d8649806c4678c61a1  # v6
-        with: {python-version: "3.11"}
+        with: {python-version-file: .python-version}
       - uses: azure/setup-helm@dda3372f752e03dde6b3237bc9431cdc2f7a02a2  # v5
         with: {version: "${{ matrix.helm }}"}
       - uses: helm/kind-action@ef37e7f390d99f746eb8b610417061a60e82a6cc  # v1; only installs kind and kubectl

@@ -473,7 +473,7 @@ class Connection:
         """Build a TLS context equivalent to gRPC's, from the loaded credentials: the files may be mid-renewal."""
         current = self._renewable.current
         context = ssl.create_default_context(cadata=current.ca.decode())
-        context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # Python's default since 3.13, which gRPC does not share
+        context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # Python's default, which gRPC does not share
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # the issuing CA is enough, as for gRPC
         context.minimum_version = ssl.TLSVersion.TLSv1_3
         # Python reads a key only from a file. If there is shared memory, the key is never written to a disk.

@@ -133,7 +133,7 @@ class Reconciler:
                 next_round_at = utc_now() + RETRY_DELAY
             timeout = max((next_round_at - utc_now()).total_seconds(), 0.0)
             try:
-                async with asyncio.timeout(timeout):  # in Python 3.11, wait_for may lose a cancellation
+                async with asyncio.timeout(timeout):
                     await self._changed.wait()
             except TimeoutError:
                 continue

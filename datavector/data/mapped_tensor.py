@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import mmap
-import sys
 import tempfile
 from collections.abc import Iterable, Sequence
 from pathlib import Path
@@ -16,16 +15,14 @@ from numpy.typing import NDArray
 
 from datavector.utils.fs import translate_disk_full
 
-# Without it, Linux rejects a private, writable mapping that exceeds RAM plus swap. Python has the name since 3.13.
-MAP_NORESERVE = getattr(mmap, "MAP_NORESERVE", 0x4000 if sys.platform == "linux" else 0)
-
 
 def map_tensor(file: BinaryIO, shape: Sequence[int], dtype: torch.dtype) -> torch.Tensor:
     """Map the beginning of a file, which may then be closed or deleted. Writing to the tensor never changes it."""
     size = math.prod(shape) * dtype.itemsize
     if not size:
         return torch.empty(shape, dtype=dtype)
-    mapping = mmap.mmap(file.fileno(), size, flags=mmap.MAP_PRIVATE | MAP_NORESERVE)
+    # Without MAP_NORESERVE, Linux rejects a private, writable mapping that exceeds RAM plus swap.
+    mapping = mmap.mmap(file.fileno(), size, flags=mmap.MAP_PRIVATE | mmap.MAP_NORESERVE)
     return torch.frombuffer(mapping, dtype=dtype).view(*shape)
 
 

@@ -3,9 +3,7 @@
 The docstrings become the server's OpenAPI description.
 """
 
-from typing import Literal, NotRequired
-
-from typing_extensions import TypedDict  # before Python 3.12, pydantic cannot describe the one in `typing`
+from typing import Literal, NotRequired, TypedDict
 
 Decision = Literal["positive", "indeterminate", "negative", "no_decision"]
 NoDecisionReason = Literal["untrained_class", "no_thresholds", "no_ood_detector"]

@@ -19,7 +19,7 @@ def check_certificate(host: str, port: int, names: list[str], authority: str) ->
     for name in names:
         context = ssl.create_default_context(cafile=authority)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
-        # Verify like gRPC: an intermediate CA may be the trust anchor, and Python 3.13's strict rules are off.
+        # Verify like gRPC: an intermediate CA may be the trust anchor, and Python's strict rules are off.
         context.verify_flags = (context.verify_flags | ssl.VERIFY_X509_PARTIAL_CHAIN) & ~ssl.VERIFY_X509_STRICT
         context.set_alpn_protocols(["h2"])
         try:

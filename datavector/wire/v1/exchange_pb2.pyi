@@ -96,7 +96,7 @@ class NextUpdate(_message.Message):
     new_images_wait: bool
     is_paced: bool
     not_before: int
-    def __init__(self, number: _Optional[int] = ..., new_images_wait: bool = ..., is_paced: bool = ..., not_before: _Optional[int] = ...) -> None: ...
+    def __init__(self, number: _Optional[int] = ..., new_images_wait: _Optional[bool] = ..., is_paced: _Optional[bool] = ..., not_before: _Optional[int] = ...) -> None: ...
 
 class FetchRequest(_message.Message):
     __slots__ = ("base_digest", "visit", "release", "file", "offset")
@@ -142,7 +142,7 @@ class VectorInfo(_message.Message):
     top_up_of: int
     training: Training
     sent_before: bool
-    def __init__(self, base_digest: _Optional[str] = ..., sha256: _Optional[str] = ..., size: _Optional[int] = ..., sequence: _Optional[int] = ..., sample_count: _Optional[int] = ..., class_counts: _Optional[_Iterable[int]] = ..., start: _Optional[str] = ..., generation: _Optional[int] = ..., top_up_of: _Optional[int] = ..., training: _Optional[_Union[Training, _Mapping]] = ..., sent_before: bool = ...) -> None: ...
+    def __init__(self, base_digest: _Optional[str] = ..., sha256: _Optional[str] = ..., size: _Optional[int] = ..., sequence: _Optional[int] = ..., sample_count: _Optional[int] = ..., class_counts: _Optional[_Iterable[int]] = ..., start: _Optional[str] = ..., generation: _Optional[int] = ..., top_up_of: _Optional[int] = ..., training: _Optional[_Union[Training, _Mapping]] = ..., sent_before: _Optional[bool] = ...) -> None: ...
 
 class Training(_message.Message):
     __slots__ = ("epochs", "steps", "learning_rate", "noise")
@@ -164,7 +164,7 @@ class BeginUploadReply(_message.Message):
     offset: int
     committed: bool
     vector: str
-    def __init__(self, offset: _Optional[int] = ..., committed: bool = ..., vector: _Optional[str] = ...) -> None: ...
+    def __init__(self, offset: _Optional[int] = ..., committed: _Optional[bool] = ..., vector: _Optional[str] = ...) -> None: ...
 
 class UploadRequest(_message.Message):
     __slots__ = ("open", "chunk", "final")
@@ -216,7 +216,7 @@ class WithdrawRequest(_message.Message):
     results: _containers.RepeatedScalarFieldContainer[str]
     base_digests: _containers.RepeatedScalarFieldContainer[str]
     erasures: _containers.RepeatedCompositeFieldContainer[Erasure]
-    def __init__(self, base_digest: _Optional[str] = ..., reason: _Optional[str] = ..., sent: _Optional[_Iterable[_Union[SentVector, _Mapping]]] = ..., only_sent: bool = ..., preview: bool = ..., results: _Optional[_Iterable[str]] = ..., base_digests: _Optional[_Iterable[str]] = ..., erasures: _Optional[_Iterable[_Union[Erasure, _Mapping]]] = ...) -> None: ...
+    def __init__(self, base_digest: _Optional[str] = ..., reason: _Optional[str] = ..., sent: _Optional[_Iterable[_Union[SentVector, _Mapping]]] = ..., only_sent: _Optional[bool] = ..., preview: _Optional[bool] = ..., results: _Optional[_Iterable[str]] = ..., base_digests: _Optional[_Iterable[str]] = ..., erasures: _Optional[_Iterable[_Union[Erasure, _Mapping]]] = ...) -> None: ...
 
 class Erasure(_message.Message):
     __slots__ = ("name", "requested", "deadline", "base_digests", "vectors", "results", "withdrawn", "revoked_versions")
@@ -292,7 +292,7 @@ class LostModel(_message.Message):
     policy: str
     cohort_size: int
     lacks_top_ups: bool
-    def __init__(self, policy: _Optional[str] = ..., cohort_size: _Optional[int] = ..., lacks_top_ups: bool = ...) -> None: ...
+    def __init__(self, policy: _Optional[str] = ..., cohort_size: _Optional[int] = ..., lacks_top_ups: _Optional[bool] = ...) -> None: ...
 
 class BeginVisitRequest(_message.Message):
     __slots__ = ("policy", "held", "only_looks", "repeats_withdrawals", "limits", "images_read_for", "corrected", "serves")
@@ -312,7 +312,7 @@ class BeginVisitRequest(_message.Message):
     images_read_for: int
     corrected: _containers.RepeatedScalarFieldContainer[str]
     serves: str
-    def __init__(self, policy: _Optional[str] = ..., held: _Optional[_Iterable[str]] = ..., only_looks: bool = ..., repeats_withdrawals: bool = ..., limits: _Optional[_Union[AgentLimits, _Mapping]] = ..., images_read_for: _Optional[int] = ..., corrected: _Optional[_Iterable[str]] = ..., serves: _Optional[str] = ...) -> None: ...
+    def __init__(self, policy: _Optional[str] = ..., held: _Optional[_Iterable[str]] = ..., only_looks: _Optional[bool] = ..., repeats_withdrawals: _Optional[bool] = ..., limits: _Optional[_Union[AgentLimits, _Mapping]] = ..., images_read_for: _Optional[int] = ..., corrected: _Optional[_Iterable[str]] = ..., serves: _Optional[str] = ...) -> None: ...
 
 class AgentLimits(_message.Message):
     __slots__ = ("retraining_refusal", "max_generation", "evaluation_refusal", "digest", "failure", "training_refusal")
@@ -368,7 +368,7 @@ class BeginVisitReply(_message.Message):
     awaits_withdrawals: bool
     generation: int
     account: Account
-    def __init__(self, version: _Optional[str] = ..., base_digest: _Optional[str] = ..., weights: _Optional[_Union[FileInfo, _Mapping]] = ..., poll_seconds: _Optional[int] = ..., revoked: _Optional[_Iterable[str]] = ..., network: _Optional[_Union[Network, _Mapping]] = ..., withdrawn: _Optional[_Union[Withdrawn, _Mapping]] = ..., anew: _Optional[_Union[Network, _Mapping]] = ..., familiar: _Optional[bytes] = ..., alone: bool = ..., block_detector: _Optional[_Union[BlockDetector, _Mapping]] = ..., next_update: _Optional[_Union[NextUpdate, _Mapping]] = ..., notices: _Optional[_Iterable[_Union[Notice, _Mapping]]] = ..., evaluated: _Optional[_Iterable[str]] = ..., untrained: _Optional[_Iterable[str]] = ..., awaits_withdrawals: bool = ..., generation: _Optional[int] = ..., account: _Optional[_Union[Account, _Mapping]] = ...) -> None: ...
+    def __init__(self, version: _Optional[str] = ..., base_digest: _Optional[str] = ..., weights: _Optional[_Union[FileInfo, _Mapping]] = ..., poll_seconds: _Optional[int] = ..., revoked: _Optional[_Iterable[str]] = ..., network: _Optional[_Union[Network, _Mapping]] = ..., withdrawn: _Optional[_Union[Withdrawn, _Mapping]] = ..., anew: _Optional[_Union[Network, _Mapping]] = ..., familiar: _Optional[bytes] = ..., alone: _Optional[bool] = ..., block_detector: _Optional[_Union[BlockDetector, _Mapping]] = ..., next_update: _Optional[_Union[NextUpdate, _Mapping]] = ..., notices: _Optional[_Iterable[_Union[Notice, _Mapping]]] = ..., evaluated: _Optional[_Iterable[str]] = ..., untrained: _Optional[_Iterable[str]] = ..., awaits_withdrawals: _Optional[bool] = ..., generation: _Optional[int] = ..., account: _Optional[_Union[Account, _Mapping]] = ...) -> None: ...
 
 class Notice(_message.Message):
     __slots__ = ("work", "subject", "reason")
@@ -439,7 +439,7 @@ class VisitReport(_message.Message):
     touched: bool
     patients: Patients
     patient_ids: PatientIds
-    def __init__(self, version: _Optional[str] = ..., validation: _Optional[_Union[Counts, _Mapping]] = ..., refusal: _Optional[str] = ..., groups: _Optional[_Iterable[_Union[Group, _Mapping]]] = ..., about: _Optional[_Mapping[str, str]] = ..., touched: bool = ..., patients: _Optional[_Union[Patients, _Mapping]] = ..., patient_ids: _Optional[_Union[PatientIds, str]] = ...) -> None: ...
+    def __init__(self, version: _Optional[str] = ..., validation: _Optional[_Union[Counts, _Mapping]] = ..., refusal: _Optional[str] = ..., groups: _Optional[_Iterable[_Union[Group, _Mapping]]] = ..., about: _Optional[_Mapping[str, str]] = ..., touched: _Optional[bool] = ..., patients: _Optional[_Union[Patients, _Mapping]] = ..., patient_ids: _Optional[_Union[PatientIds, str]] = ...) -> None: ...
 
 class Patients(_message.Message):
     __slots__ = ("taught", "held_out", "left_out", "evaluated")
@@ -513,7 +513,7 @@ class DescribeReleaseRequest(_message.Message):
     policy: str
     newest: bool
     allow_none: bool
-    def __init__(self, policy: _Optional[str] = ..., newest: bool = ..., allow_none: bool = ...) -> None: ...
+    def __init__(self, policy: _Optional[str] = ..., newest: _Optional[bool] = ..., allow_none: _Optional[bool] = ...) -> None: ...
 
 class DescribeReleaseReply(_message.Message):
     __slots__ = ("version", "files")

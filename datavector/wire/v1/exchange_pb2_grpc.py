@@ -5,7 +5,7 @@ import warnings
 
 from datavector.wire.v1 import exchange_pb2 as datavector_dot_wire_dot_v1_dot_exchange__pb2
 
-GRPC_GENERATED_VERSION = '1.80.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class ExchangeStub(object):
+class ExchangeStub:
     """Missing associated documentation comment in .proto file."""
 
     def __init__(self, channel):
@@ -91,7 +91,7 @@ class ExchangeStub(object):
                 _registered_method=True)
 
 
-class ExchangeServicer(object):
+class ExchangeServicer:
     """Missing associated documentation comment in .proto file."""
 
     def Describe(self, request, context):
@@ -239,7 +239,7 @@ def add_ExchangeServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Exchange(object):
+class Exchange:
     """Missing associated documentation comment in .proto file."""
 
     @staticmethod

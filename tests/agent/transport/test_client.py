@@ -162,17 +162,9 @@ def test_evaluation_report_is_not_retried_after_withdrawal(receiver, connect, ma
 
 
 def test_certificate_without_authority_key_identifier_is_accepted(
-    start_receiver, small_base, connect, authority, tmp_path, monkeypatch
+    start_receiver, small_base, connect, authority, tmp_path
 ):
-    """Python verifies strictly from 3.13 on, unlike gRPC. This test turns that on for every version."""
-    default_context = ssl.create_default_context
-
-    def strict(**options):
-        context = default_context(**options)
-        context.verify_flags |= ssl.VERIFY_X509_STRICT
-        return context
-
-    monkeypatch.setattr(ssl, "create_default_context", strict)
+    """By default Python verifies strictly, unlike gRPC."""
     shutil.copytree(authority, tmp_path / "old")
     without_key_identifier(tmp_path / "old", "aggregator")
     receiver = start_receiver(small_base, certificate=tmp_path / "old" / "aggregator.crt")
