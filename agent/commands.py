@@ -3,8 +3,6 @@
 Tests: tests/integration/test_commands.py, tests/integration/test_lifecycle.py.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from datetime import timedelta

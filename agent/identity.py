@@ -4,8 +4,6 @@ The aggregator knows a hospital only by the name in its certificate. Under a sec
 twice, and could not withdraw what it sent under the first.
 """
 
-from __future__ import annotations
-
 import logging
 import secrets
 from collections.abc import Collection

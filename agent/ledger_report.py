@@ -1,7 +1,5 @@
 """`datavector agent ledger`: a readable account of everything that the hospital has sent."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -64,7 +62,7 @@ def print_entry(state: StateFolder, number: int) -> None:
     print(f"{entry.time}  {entry.state}: {_title(entry)}, {entry.bytes:,} bytes, to {entry.to}")
     try:
         lines = [*_describe_entry(entry, state)]
-    except (ParseError, ValueError, IndexError):  # unknown fields, or arrays of another shape
+    except ParseError, ValueError, IndexError:  # unknown fields, or arrays of another shape
         lines = ["Another version of DataVector wrote this line. All that was sent:", *_format_payload(entry)]
     for line in lines:
         print(printable(line))

@@ -3,8 +3,6 @@
 Next, `agent.participant.loop` runs the tasks. `Participant._contribute` lists the steps from images to upload.
 """
 
-from __future__ import annotations
-
 import logging
 from contextlib import suppress
 from functools import partial

@@ -3,8 +3,6 @@
 In metric names, a "visit" or "look" is a poll of the aggregator.
 """
 
-from __future__ import annotations
-
 from prometheus_client import CollectorRegistry, Counter, Gauge
 
 from datavector.utils.prometheus import certificate_expiry_gauge

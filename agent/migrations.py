@@ -9,8 +9,6 @@ the first check of a running agent saves the result. So commands that only read 
 Tests: tests/agent/test_migrations.py, tests/released/test_state_folders.py.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import logging

@@ -4,8 +4,6 @@ This command runs on a connected machine. The medium is the folder with the bund
 `from-NAME.letter` is a hospital's bundle, and `to-NAME.letter` the reply.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -59,7 +57,7 @@ def relay_bundles(settings: AgentSettings, folder: Path) -> None:
         for hospital in sorted(hospitals):
             try:
                 _exchange(agent.client, hospital, contents, folder)
-            except (Unreachable, Interrupted):
+            except Unreachable, Interrupted:
                 raise
             except DataVectorError as error:  # the other hospitals' bundles may be fine
                 failure = error

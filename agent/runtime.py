@@ -1,7 +1,5 @@
 """The runtime context of an agent: connection, state folder and signal handling. Does not import torch."""
 
-from __future__ import annotations
-
 import logging
 import os
 import signal

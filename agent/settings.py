@@ -8,8 +8,6 @@ weights. Only then does it go into `TrainSettings`, whose fields enter `Training
 leaves out its default.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from pathlib import Path

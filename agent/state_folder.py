@@ -31,13 +31,10 @@ reserve                 space for a withdrawal on a full disk: see datavector.ut
 .datavector-agent       marks the folder as an agent's, and names its format: see agent.migrations
 """
 
-from __future__ import annotations
-
 import json
 import logging
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TypeVar
 
 from google.protobuf.json_format import Parse, ParseError
 
@@ -68,8 +65,6 @@ BACKUP_FILES = (
 OWN_MODEL_FILE = "own-{}.safetensors"
 # These may precede the first start: a server or a `patient` command may have run earlier.
 UNCLAIMED_FILES = (*BACKUP_FILES, PERSONALISED_FOLDER, "patients.lock")
-
-Stored = TypeVar("Stored", PolicyInfo, VectorInfo)
 
 
 class StateFolder:
@@ -161,7 +156,7 @@ def announced_counts(announcement: VectorInfo, classes: Classes) -> Sequence[int
     return announcement.class_counts or [0] * len(classes)
 
 
-def read_stored(path: Path, message: Stored) -> Stored | None:
+def read_stored[Stored: (PolicyInfo, VectorInfo)](path: Path, message: Stored) -> Stored | None:
     """Parse a JSON file into `message`. Return None if the file is missing or damaged."""
     try:
         return Parse(path.read_text(encoding="utf-8"), message, ignore_unknown_fields=True)

@@ -1,7 +1,5 @@
 """The ledger as a list of uploads, each with its withdrawal. `lineage` and `patient show` print it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

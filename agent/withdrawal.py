@@ -3,8 +3,6 @@
 Tests: tests/agent/test_runtime.py, tests/integration/test_lifecycle.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 

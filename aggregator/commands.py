@@ -3,8 +3,6 @@
 Tests: tests/aggregator/embedded/test_start_kit.py, tests/integration/test_guides.py.
 """
 
-from __future__ import annotations
-
 import sys
 from datetime import UTC, datetime
 from pathlib import Path

@@ -5,8 +5,6 @@ DATAVECTOR_OPERATOR_*. `make values` copies the descriptions below to the Helm c
 docs/reference.md.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Mapping

@@ -5,8 +5,6 @@
 The data sets may be `knee` and `skin-sites`. The figures are those of `bench.accuracy`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

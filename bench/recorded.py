@@ -9,8 +9,6 @@ Personalised models, FedAvg and pooled training are added only from a run with o
 The files hold no labels; those are read from the data set.
 """
 
-from __future__ import annotations
-
 import csv
 import json
 import re
@@ -37,7 +35,7 @@ from datavector.artifacts.vector_noise import default_min_noise
 from datavector.backbones.dinov2 import DINOV2_CONFIGS
 from datavector.data.predictions_csv import PREDICTIONS_FILE, write_predictions
 from datavector.evaluation.patient_ids import PatientIds
-from datavector.labels import LABEL_SEPARATOR
+from datavector.labels import LABEL_SEPARATOR, Labels
 
 RESULTS = Path(__file__).with_name("results")
 FEDAVG = FedAvgOptions(rounds=10, learning_rate=2.5e-5).title
@@ -220,6 +218,7 @@ def _recipe_folder(data: Path, recipe: str | None) -> Path:
 def _test_set(
     samples: Sequence[Mapping[str, str]], classes: Sequence[str], *, is_multilabel: bool
 ) -> StratifiedSamples:
+    labels: Labels
     if is_multilabel:
         findings = [row["label"].split(LABEL_SEPARATOR) for row in samples]
         labels = np.array([[name in present for name in classes] for present in findings], dtype=np.int64)

@@ -7,8 +7,6 @@ the charts and the manual.
 An unknown setting may be a misspelt or former consent filter, or a privacy limit. So no message advises removing it.
 """
 
-from __future__ import annotations
-
 import difflib
 import json
 import os
@@ -17,7 +15,7 @@ import sys
 import tomllib
 from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
-from typing import Annotated, Any, ClassVar, TypeVar, get_args
+from typing import Annotated, Any, ClassVar, get_args
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
@@ -54,7 +52,6 @@ MetricsPort = Annotated[
 LogFormat = Annotated[LogFormatName, Field(description="Log format: text, or json with one object per line.")]
 LogLevel = Annotated[LogLevelName, Field(description="Lowest level that is logged: debug, info, warning or error.")]
 
-Settings = TypeVar("Settings", bound=Section)
 
 UPGRADE_HINT = "an earlier version's name has its replacement in the upgrade table of CHANGELOG.md"
 # The prefixes of all programs' settings, and the other variables that some program reads.
@@ -65,7 +62,7 @@ _KNOWN_VARIABLE = re.compile(
 _SERVICE_LINK = re.compile(r"\w+_(SERVICE_(HOST|PORT(_\w+)?)=|PORT_\d+_(TCP|UDP|SCTP)\w*=|PORT=(tcp|udp|sctp)://)")
 
 
-def load_settings(
+def load_settings[Settings: Section](
     kind: type[Settings],
     file: Path | None,
     flags: Mapping[str, Any],
@@ -92,7 +89,7 @@ def load_settings(
     return settings
 
 
-def load_known_settings(
+def load_known_settings[Settings: Section](
     kind: type[Settings],
     file: Path | None,
     flags: Mapping[str, Any],
@@ -137,7 +134,9 @@ def _sources(
             yield f"--set {name}", _nest(name.split("."), value), None
 
 
-def _validate(kind: type[Settings], content: Mapping[str, Any], file: Path | None, prefix: str) -> Settings:
+def _validate[Settings: Section](
+    kind: type[Settings], content: Mapping[str, Any], file: Path | None, prefix: str
+) -> Settings:
     try:
         return kind.model_validate(content)
     except ValidationError as error:

@@ -4,8 +4,6 @@
 `e2e` does both, and first names every missing program that the tests of `make e2e` start.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from enum import StrEnum

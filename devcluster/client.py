@@ -1,7 +1,5 @@
 """A Kubernetes client for tests: a kubeconfig, kubectl, and direct API requests."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os

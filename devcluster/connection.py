@@ -1,7 +1,5 @@
 """Persistent connections to an API server: a request takes 1 ms, whereas a kubectl process takes 200 ms."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

@@ -4,8 +4,6 @@ buildah's images are for the local node. To avoid copying 5 GB into them, a buil
 was installed from, and links to it. The node mounts that cache into every container at the same path.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """All that is specific to kind. See https://kind.sigs.k8s.io/docs/user/configuration/."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Executes the documentation: extracts a page's code blocks, writes its files and runs its commands."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from collections.abc import Iterator, Mapping

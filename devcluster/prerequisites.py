@@ -1,7 +1,5 @@
 """Checks of the programs that a cluster needs, before anything is built."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

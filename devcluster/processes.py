@@ -1,7 +1,5 @@
 """Background processes that are started and stopped, each with a log file."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 from collections.abc import Callable, Mapping, Sequence

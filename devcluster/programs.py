@@ -1,7 +1,5 @@
 """Installs the Kubernetes programs and helm from conda-forge, once, into a cache outside the repository."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shutil

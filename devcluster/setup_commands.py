@@ -1,7 +1,5 @@
 """Runs the commands that build images and create clusters, and logs each one first."""
 
-from __future__ import annotations
-
 import logging
 import os
 import shlex

@@ -4,8 +4,6 @@ The difference between the two evaluation reports would reveal that patient's da
 sent so far as *closed*, which means that the agent declines to compute them again.
 """
 
-from __future__ import annotations
-
 from typing import Literal
 
 import pydantic

@@ -3,8 +3,6 @@
 The preflight checks show these counts before the agent acts on the new settings.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from agent.consent.roster import Roster
@@ -47,6 +45,6 @@ def describe_changed_settings(settings: AgentSettings, classes: Classes) -> str:
         with files.serving_headers():
             before = list_images(data.model_copy(update=earlier), files)
             after = list_images(data, files)
-    except (DataError, OSError):  # if the current settings are the cause, the next check says so
+    except DataError, OSError:  # if the current settings are the cause, the next check says so
         return f"the effect of {subject} cannot be counted, as the data cannot be read under both settings"
     return f"{subject} excludes {format_count(len(before - after), 'image')}, and admits {len(after - before):,}"

@@ -3,8 +3,6 @@
 Each function is idempotent, so the agent can run it again after a crash.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterable
 from pathlib import Path

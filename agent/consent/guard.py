@@ -19,8 +19,6 @@ Tests: tests/agent/participant/test_objections.py, tests/agent/participant/test_
 tests/agent/histories/test_agent_histories.py.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

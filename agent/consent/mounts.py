@@ -6,8 +6,6 @@ the current host path of each mount in /proc/self/mountinfo, so a rename or dele
 proc_pid_mountinfo(5).
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import re

@@ -4,8 +4,6 @@ If patients keep withdrawing consent, the training may never finish. After MAX_R
 hospital, and tells the aggregator not to wait for this training.
 """
 
-from __future__ import annotations
-
 import logging
 
 from agent.state_folder import StateFolder
@@ -41,5 +39,5 @@ def reset_restarts(state: StateFolder) -> None:
 def _count(state: StateFolder) -> int:
     try:
         return int(state.restarts.read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 0

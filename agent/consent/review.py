@@ -6,8 +6,6 @@ The list of the chosen images is the *roster*. This module compares it with the 
 Tests: tests/agent/participant/test_objections.py, tests/agent/participant/test_exports.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence, Set
 from dataclasses import dataclass, replace
 from functools import partial
@@ -318,7 +316,9 @@ def _with_stand_ins(current: ImageDataset, on_roster: Sequence[ImageRecord]) -> 
         for image_ref, image in zip(record.image_refs, record.ids, strict=True)
         if image.pixels
     }
-    records = [replace(record, ids=tuple(map(known.get, record.image_refs, record.ids))) for record in current]
+    records = [
+        replace(record, ids=tuple(map(known.get, record.image_refs, record.ids, strict=False))) for record in current
+    ]
     return replace(current, records=records)
 
 

@@ -6,8 +6,6 @@ patient withdraws consent, but none is ever added. New images wait for the next 
 Tests: tests/agent/participant/test_objections.py, tests/released/test_state_folders.py.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Set
 from typing import Any, Literal

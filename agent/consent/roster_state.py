@@ -9,8 +9,6 @@ A new roster begins as Untrained. The state says how far the training on its ima
 vector (weight difference) may be uploaded.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Literal
 

@@ -4,8 +4,6 @@ A `Sample` is what the agent stored earlier about an image, or about a group of 
 `Listing` is an entry of the current data. The agent stops using a sample that matches no listing.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Sequence, Set
 from dataclasses import dataclass, replace

@@ -8,8 +8,6 @@ as before. If the file is new or was rewritten, only its name can identify it:
 - Any other such file is a *stray*. If the strays could hold all missing images, the check raises ConsentUnknown.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Set
 from pathlib import Path
 

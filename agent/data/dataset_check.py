@@ -3,8 +3,6 @@
 It needs no certificate and no network, so a hospital can start with it. The checks are in `datavector.data.checks`.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 from pathlib import Path

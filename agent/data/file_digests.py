@@ -4,8 +4,6 @@ An export with another compression changes every pixel digest. So `taught.json` 
 name, of its patient ID, and of the last bytes of its file (the *tail*).
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections import defaultdict

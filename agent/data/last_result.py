@@ -1,7 +1,5 @@
 """A disk cache that keeps only the most recent array, for example a model's outputs for the next evaluation."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Iterable
 from contextlib import suppress

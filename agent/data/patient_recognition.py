@@ -1,7 +1,5 @@
 """Recognises the patients of earlier trainings by their images' pixels, even if their IDs have changed since."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence, Set
 from enum import Enum, auto

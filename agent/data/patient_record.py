@@ -6,8 +6,6 @@ patients of an upload that the file lacks are unknown. If it lacks the exclusion
 Tests: tests/agent/participant/test_patient_show.py, tests/agent/participant/test_erasure.py.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import secrets

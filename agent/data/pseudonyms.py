@@ -3,8 +3,6 @@
 The consent checks and the training history both use this code, so that they agree on each patient's current ID.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 

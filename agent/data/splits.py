@@ -1,7 +1,5 @@
 """Splits a hospital's images into training, validation (to select the epoch) and test (to evaluate releases)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 

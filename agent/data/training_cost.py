@@ -1,7 +1,5 @@
 """Estimates the time, memory and disk space of a training, for `datavector check`."""
 
-from __future__ import annotations
-
 import resource
 import sys
 import tempfile

@@ -1,7 +1,5 @@
 """Records which patients and images were used in training, so that they can be kept out of the test split."""
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from collections.abc import Iterable, Sequence, Set

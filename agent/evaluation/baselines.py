@@ -1,7 +1,5 @@
 """The models that a hospital compares each release with: its own, and the base model."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

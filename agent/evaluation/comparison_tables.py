@@ -1,7 +1,5 @@
 """A hospital's comparison of models as JSON and CSV, with one row per figure. No row names a patient or a file."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple

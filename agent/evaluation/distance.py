@@ -5,8 +5,6 @@ This is a heuristic: known attacks that leak images need weights far from those 
 Tests: tests/agent/evaluation/test_distance.py.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping

@@ -3,8 +3,6 @@
 The release is compared with the base model and with the own model.
 """
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

@@ -4,8 +4,6 @@ Only the results on held-out patients are uploaded, which are a few kilobytes. T
 make them reveal images, so `distance` limits the weights.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 from collections import Counter

@@ -6,8 +6,6 @@ The own model is the hospital's own fine-tuned copy of the base model.
 `comparison.html`.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace

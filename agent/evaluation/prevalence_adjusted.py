@@ -4,8 +4,6 @@ The models assume a uniform class prior. Adding half the log of the hospital's c
 to the hospital; `Prevalence.weights` explains why only half.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
@@ -70,7 +68,7 @@ class AdjustedAccuracy:
         # For a single-label model, every sample is compared.
         is_compared = (is_trained | (not classes.is_multilabel))[patients.labels]
 
-        def score(image_logits: FloatArray) -> NDArray[np.bool_]:
+        def score(image_logits: NDArray[np.floating]) -> NDArray[np.bool_]:
             probabilities = patients.mean(softmax(image_logits, classes.softmax_size))
             predictions, _ = most_probable(patients.labels, probabilities, classes.softmax_size)
             return np.asarray(predictions == patients.labels)
@@ -86,7 +84,8 @@ class AdjustedAccuracy:
 
     def rows(self) -> list[tuple[str, int, int]]:
         """Return each model's name and its numbers of correct predictions, unadjusted and adjusted."""
-        return [(name, *mask[:, self.is_compared].sum(axis=1).tolist()) for name, mask in self.is_correct.items()]
+        counts = {name: mask[:, self.is_compared].sum(axis=1).tolist() for name, mask in self.is_correct.items()}
+        return [(name, unadjusted, adjusted) for name, (unadjusted, adjusted) in counts.items()]
 
     def gain(self) -> Gain | None:
         """Compute the release's gain in prevalence-adjusted accuracy over the own model; None without that."""

@@ -3,8 +3,6 @@
 An operating point is a named threshold on a class's probability.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 

@@ -4,8 +4,6 @@ Modules that need torchvision are imported inside the functions. That import tak
 it would delay the agent's error messages at start-up.
 """
 
-from __future__ import annotations
-
 import logging
 from dataclasses import replace
 from typing import TYPE_CHECKING

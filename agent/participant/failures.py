@@ -5,8 +5,6 @@ The table `RULES` chooses the reaction, and `Retry` computes the pause before th
 Tests: tests/agent/participant/test_recovery.py, tests/agent/histories/test_agent_histories.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum, auto

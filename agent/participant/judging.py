@@ -3,8 +3,6 @@
 The aggregator offers a release for evaluation only once, so this task downloads it. It sends no result.
 """
 
-from __future__ import annotations
-
 import shutil
 from dataclasses import replace
 from functools import partial

@@ -9,8 +9,6 @@ Tests: tests/agent/test_main.py, tests/agent/participant/test_recovery.py,
 tests/agent/histories/test_agent_histories.py.
 """
 
-from __future__ import annotations
-
 import logging
 from contextlib import nullcontext, suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """Warns the hospital when the aggregator leaves one of its uploads out of the shared model, and says what to do."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 

@@ -4,8 +4,6 @@ If possible, the model is first personalised, which means adapted to this hospit
 the released model unchanged.
 """
 
-from __future__ import annotations
-
 import logging
 from dataclasses import replace
 from functools import partial
@@ -75,7 +73,7 @@ class LastFit(BaseModel):
     def read(cls, state: StateFolder) -> LastFit:
         try:
             return cls.model_validate_json(state.last_fit.read_bytes())
-        except (FileNotFoundError, ValidationError):
+        except FileNotFoundError, ValidationError:
             return cls()
 
 

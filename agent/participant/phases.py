@@ -11,8 +11,6 @@ Not shown in the diagram:
 - If the hospital withdraws, the agent goes to StandingBy. If the hospital rejoins, the agent goes on to Preparing.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from agent.consent.guard import Permit

@@ -3,8 +3,6 @@
 Deleting is part of the poll, so that it happens even while the agent's other tasks keep failing.
 """
 
-from __future__ import annotations
-
 import logging
 from contextlib import suppress
 

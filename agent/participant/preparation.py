@@ -5,8 +5,6 @@
 Tests: tests/agent/training/test_preflight.py, tests/agent/participant/test_objections.py.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from functools import partial

@@ -7,8 +7,6 @@ Tests: tests/agent/test_main.py, tests/agent/participant/test_recovery.py,
 tests/agent/histories/test_agent_histories.py.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from contextlib import suppress

@@ -5,8 +5,6 @@ Each answer rests on the `PatientRecord`. A *doubt* is a reason why that may not
 Tests: tests/agent/participant/test_patient_show.py.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Sequence, Set
 from dataclasses import dataclass, replace

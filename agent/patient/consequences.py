@@ -1,7 +1,5 @@
 """What `patient erase` says before it asks whether to go on."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 

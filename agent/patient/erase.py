@@ -3,8 +3,6 @@
 Tests: tests/agent/participant/test_erasure.py, tests/histories/test_erasures.py.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The record of an erasure, for the patient's file. `patient show` prints it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta

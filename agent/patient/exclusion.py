@@ -6,8 +6,6 @@ A *blank* identifies nobody: an image of one colour, or one that many patients s
 Tests: tests/agent/patient/test_exclusion.py.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass, field

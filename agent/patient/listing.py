@@ -1,7 +1,5 @@
 """One pass over the data for the `patient` commands: each image that they name, and what the agent does with it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple

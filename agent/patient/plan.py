@@ -1,7 +1,5 @@
 """Works out an erasure in memory: whom it excludes, and which uploads it lists."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Sequence
 from dataclasses import dataclass

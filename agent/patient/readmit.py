@@ -1,7 +1,5 @@
 """`datavector patient readmit`: lifts an erased patient's exclusion, and nothing else."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from agent.data.patient_record import locked_record

@@ -5,8 +5,6 @@ ERASURE  -->  ERASURE_RECEIPT  -->  ERASURE_WITHDRAWAL  -->  ERASURE_CONFIRMATIO
               has it)               withdrawn here)          withdrawn them)
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import UTC, datetime

@@ -6,8 +6,6 @@ replacement needs no code here: a listed vector is of no use to `image_choice`, 
 Tests: tests/agent/participant/test_erasure.py, tests/histories/test_erasures.py.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Sequence

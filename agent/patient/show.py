@@ -1,7 +1,5 @@
 """`datavector patient show`: the answer for each patient, as text or as JSON. It is printed, and never logged."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Tells a server that follows a folder when the aggregator last confirmed its model, for `--max-stale-days`."""
 
-from __future__ import annotations
-
 import json
 import time
 from datetime import UTC, datetime, timedelta

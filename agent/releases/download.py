@@ -1,7 +1,5 @@
 """Downloads a release to a staging folder, and installs it once it is verified."""
 
-from __future__ import annotations
-
 import logging
 import shutil
 from collections.abc import Callable, Iterable
@@ -52,7 +50,7 @@ def download_release(
             download.fetch(agent.client, verify)
             forget_revoked(agent.state, release.version)
             return download
-        except (ArtifactError, NotFound, ProtocolError):
+        except ArtifactError, NotFound, ProtocolError:
             agent.stop.wait(SIGNING_SECONDS)
             release = describe()
             if release == download.release:

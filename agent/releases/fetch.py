@@ -1,7 +1,5 @@
 """`datavector release fetch`: downloads the served release once."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 from contextlib import suppress

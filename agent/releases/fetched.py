@@ -1,7 +1,5 @@
 """The folders into which a hospital has fetched releases. The state folder lists them, for a later revocation."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterable

@@ -4,8 +4,6 @@
 judgement is due when the images or their labels change, and when either record is lost.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 from collections.abc import Sequence
@@ -53,5 +51,5 @@ def _digest(state: StateFolder, release: str, records: Sequence[ImageRecord]) ->
 def _read(state: StateFolder) -> dict[str, str]:
     try:
         return dict(json.loads(state.judgements.read_bytes()))
-    except (FileNotFoundError, ValueError, TypeError):
+    except FileNotFoundError, ValueError, TypeError:
         return {}

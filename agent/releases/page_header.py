@@ -4,8 +4,6 @@ The page is written once, at the release's evaluation. Its header has the verdic
 a personalised model's report. Only the header is replaced, so no image is needed.
 """
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 

@@ -9,8 +9,6 @@
 Only the agent adds models. `revocation.end_models` removes them.
 """
 
-from __future__ import annotations
-
 import logging
 import shutil
 from collections.abc import Callable, Collection
@@ -76,7 +74,7 @@ class PersonalisedFolder:
         def is_withdrawn(folder: Path) -> bool:
             try:
                 description = read_description(folder)
-            except (ReleaseError, OSError):  # it is incomplete, and the agent may be writing it for another base model
+            except ReleaseError, OSError:  # it is incomplete, and the agent may be writing it for another base model
                 return ledger.active_withdrawal("") is not None
             base = description["base"]["digest"]
             has_withdrawn_network = (base, description["personalised"]["vector"]) in ledger.vectors(withdrawn=True)

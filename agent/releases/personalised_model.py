@@ -1,7 +1,5 @@
 """Fits the hospital's personalised model, and writes and signs its folder."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager

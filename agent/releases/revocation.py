@@ -4,8 +4,6 @@ Whoever hears of that first calls `end_models`: the agent, `withdraw`, `release 
 A new kind of derived model belongs there, and in tests/agent/participant/test_end_of_models.py.
 """
 
-from __future__ import annotations
-
 import logging
 import shutil
 from collections.abc import Collection

@@ -3,8 +3,6 @@
 Several processes hear of revocations, and separate files need no lock. The verdict reads them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path

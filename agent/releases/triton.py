@@ -10,8 +10,6 @@ Triton's index lists only what is in the repository, even if other models are st
 stay until the index shows that Triton has unloaded it.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import re

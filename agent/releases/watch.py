@@ -3,8 +3,6 @@
 Tests: tests/agent/releases/test_releases.py.
 """
 
-from __future__ import annotations
-
 import logging
 import shutil
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Download and caching of the base model: the pretrained classifier that all hospitals fine-tune."""
 
-from __future__ import annotations
-
 import shutil
 
 from agent.state_folder import StateFolder

@@ -10,8 +10,6 @@ A vector's "announcement" (`VectorInfo`) is its metadata: digest, image counts a
 the same hospital's vectors with lower sequence numbers.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress

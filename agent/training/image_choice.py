@@ -6,8 +6,6 @@ Tests: tests/agent/training/test_preflight.py, tests/agent/participant/test_obje
 tests/integration/test_growing_hospitals.py.
 """
 
-from __future__ import annotations
-
 import shutil
 from dataclasses import replace
 from datetime import UTC, datetime

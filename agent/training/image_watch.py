@@ -1,7 +1,5 @@
 """Decides when a running agent reads the hospital's data again, to look for new images."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from agent.transport.withdrawal_replay import DAY

@@ -1,7 +1,5 @@
 """The work that this agent declines. It tells the aggregator, which then does not wait for that work."""
 
-from __future__ import annotations
-
 import hashlib
 
 from agent.settings import AgentSettings

@@ -1,14 +1,11 @@
 """Preflight checks before training. Each check yields one line: `ok` with details, or `FAIL` with a remedy."""
 
-from __future__ import annotations
-
 import logging
 import os
 import shutil
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar
 
 from agent.data.splits import is_evaluation_only
 from agent.identity import require_same_hospital
@@ -52,7 +49,6 @@ SETTINGS_BY_CHECK = {
     "data": "data.path; with Helm data.hostPath, data.nfs, data.existingClaim too",
 }
 
-Result = TypeVar("Result")
 
 CheckReporter = Callable[[str, bool], None]
 """A callback that receives a check's line of output, and whether the check passed."""
@@ -93,7 +89,7 @@ class Preflight:
         """
         return self.check_and_get(name, lambda: (True, run())) is not None
 
-    def check_and_get(self, name: str, run: Callable[[], tuple[Result, str]]) -> Result | None:
+    def check_and_get[Result](self, name: str, run: Callable[[], tuple[Result, str]]) -> Result | None:
         """Run a check that also produces a value, and return that value, or None if the check failed.
 
         Args:

@@ -7,8 +7,6 @@ hospital's vector.
 `Participant` calls `retrain` after a poll. The training and the upload are implemented in `finetune`.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import shutil

@@ -1,7 +1,5 @@
 """The daily time window for training (`training.hours`), such as 20:00-06:00, which leaves the GPU free by day."""
 
-from __future__ import annotations
-
 import os
 import re
 import threading

@@ -4,8 +4,6 @@ Everything that leaves the hospital goes through this module. A vector, report o
 server has proved that it is the aggregator, and after the ledger has recorded it.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import os

@@ -3,8 +3,6 @@
 Tests: tests/agent/transport/test_client.py, tests/agent/transport/test_http_proxy.py.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 import os
@@ -20,7 +18,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Self, TypedDict, TypeVar
+from typing import Any, Self, TypedDict
 
 import grpc
 from cryptography import x509
@@ -63,7 +61,6 @@ NO_CHECK_TIME = 0x200000  # X509_V_FLAG_NO_CHECK_TIME, for which `ssl` has no na
 TLS_TIMEOUT_REASON = "it connects, but gets no answer to TLS: a firewall, or packets too large for a VPN (MTU)"
 MAX_HANG_UPS = 3  # this many in a row after the handshake mean a rejection; fewer may come from a server shutdown
 
-Result = TypeVar("Result")
 ImageCheck = Callable[[Message | None], None]
 
 _OPTIONS = [
@@ -180,12 +177,12 @@ class Connection:
 
     # --- One call
 
-    def unary(self, method: str, request: Any, _reply_type: type[Result]) -> Result:
+    def unary[Result](self, method: str, request: Any, _reply_type: type[Result]) -> Result:
         """Make a unary call, without retrying. `_reply_type` only tells the type checker what it returns."""
         logger.debug("RPC %s", method)
         return self.result(getattr(self._stub(), method).future(request, timeout=CALL_SECONDS), _reply_type)
 
-    def result(self, call: Any, _reply_type: type[Result]) -> Result:
+    def result[Result](self, call: Any, _reply_type: type[Result]) -> Result:
         """Wait for the reply to a running call. gRPC errors are raised as DataVectorErrors."""
         with self.streaming(call):
             reply: Result = call.result()
@@ -261,7 +258,7 @@ class Connection:
         finally:
             self._check_images = outer_check
 
-    def with_retries(self, attempt: Callable[[], Result], sending: Disclosure | None = None) -> Result:
+    def with_retries[Result](self, attempt: Callable[[], Result], sending: Disclosure | None = None) -> Result:
         """Call `attempt` until it succeeds, retrying transient errors with exponential backoff and jitter.
 
         Args:

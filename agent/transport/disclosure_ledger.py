@@ -10,8 +10,6 @@ Vectors that have not been withdrawn are "active". `base` is the digest of a bas
 "" stands for all base models.
 """
 
-from __future__ import annotations
-
 import builtins
 import fcntl
 import json
@@ -109,7 +107,7 @@ class Entry:
             stored = json.loads(line)
             values = {name: value for name, value in stored.items() if name in _PLAIN_KEYS}
             return cls(**values, payload=stored.get(_PAYLOAD_KEY))
-        except (ValueError, TypeError, AttributeError):
+        except ValueError, TypeError, AttributeError:
             return None
 
 

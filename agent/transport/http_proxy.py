@@ -1,7 +1,5 @@
 """TCP connections to the aggregator, direct or through the HTTP proxy from the environment."""
 
-from __future__ import annotations
-
 import re
 import socket
 from base64 import b64encode

@@ -4,8 +4,6 @@ A call whose reply has not arrived yet raises NotReady, or returns an empty repl
 an evaluation report.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import shutil
@@ -13,7 +11,7 @@ from collections.abc import Callable, Iterator, Set
 from contextlib import AbstractContextManager
 from pathlib import Path
 from types import TracebackType
-from typing import Any, ClassVar, Self, TypeVar, Unpack
+from typing import Any, ClassVar, Self, Unpack
 
 from agent.transport.client import Client
 from agent.transport.connection import CertificateFiles, ConnectionOptions
@@ -38,8 +36,6 @@ from datavector.wire.v1.exchange_pb2 import (
 logger = logging.getLogger(__name__)
 
 CARRY_REMEDY = "carry this hospital's bundle to the aggregator, and its answer back"
-
-Result = TypeVar("Result")
 
 
 class OfflineClient(Client):
@@ -97,7 +93,7 @@ class OfflineClient(Client):
                 raise
             logger.warning("%s", failure)
 
-    def unary(self, method: str, request: Any, _reply_type: type[Result]) -> Result:
+    def unary[Result](self, method: str, request: Any, _reply_type: type[Result]) -> Result:
         """Return the stored reply to a read-only query. Spool any other call, and return an empty reply."""
         logger.debug("offline call %s", method)
         if method in QUERIES:
@@ -168,7 +164,7 @@ class OfflineClient(Client):
         self._spool.mark_handled("network", "anew")  # the two kinds of request to retrain
         return UploadReply()
 
-    def with_retries(self, attempt: Callable[[], Result], sending: Disclosure | None = None) -> Result:
+    def with_retries[Result](self, attempt: Callable[[], Result], sending: Disclosure | None = None) -> Result:
         """Make a single attempt: no reply can arrive before the next bundle."""
         if sending is not None:
             sending.require_consent()

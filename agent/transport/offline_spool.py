@@ -15,8 +15,6 @@ SUBJECT is the digest of a request.
 Tests: tests/agent/transport/test_offline_client.py, tests/integration/test_offline_bundles.py.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 import shutil

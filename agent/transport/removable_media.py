@@ -4,8 +4,6 @@ File managers and gateways rename files, and keep earlier copies beside new ones
 its name only decides whether an unreadable file is worth reporting.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 from collections.abc import Iterator

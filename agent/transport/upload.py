@@ -5,8 +5,6 @@ The durable offset is the number of bytes that the aggregator has safely stored.
 `deliver` in `agent.training.finetune` calls `upload`. Next, `aggregator.receiver.uploads` checks and stores the vector.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

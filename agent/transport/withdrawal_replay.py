@@ -1,7 +1,5 @@
 """Replay of earlier withdrawals, which an aggregator loses if it is restored from an older backup."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Set
 

@@ -6,8 +6,6 @@ the credentials: the Pod's service account, or else the file in KUBECONFIG.
 Tests: tests/aggregator/cluster/test_outage.py, tests/aggregator/registries/test_refused_writes.py.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import threading

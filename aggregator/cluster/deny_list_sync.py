@@ -5,8 +5,6 @@ The ConfigMap is watched through the API, because a mounted one can lag by 90 se
 Tests: tests/aggregator/cluster/test_receiver.py.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import threading

@@ -5,8 +5,6 @@ A merge Job runs `aggregator.job` to build one version.
 Tests: tests/aggregator/cluster/test_jobs.py, tests/aggregator/cluster/test_volume_affinity.py.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping
 from dataclasses import dataclass, field

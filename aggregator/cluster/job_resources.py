@@ -3,8 +3,6 @@
 The MergePolicy may set requests and limits. The default memory grows with the size of the base model.
 """
 
-from __future__ import annotations
-
 import math
 
 from aggregator.cluster.api_client import parse_quantity

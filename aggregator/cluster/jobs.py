@@ -5,8 +5,6 @@ Called by the `executor` for the planner's `RunJob` and `StopJob`. Next, the Job
 `aggregator.control.job_runner.JobRunner` documents the methods without a docstring.
 """
 
-from __future__ import annotations
-
 import re
 import threading
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Leader election with a Lease: one operator per namespace is active, and exits once it notices losing the Lease."""
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import logging

@@ -1,7 +1,5 @@
 """The operator's Prometheus metrics."""
 
-from __future__ import annotations
-
 import collections
 import math
 from collections.abc import Iterable

@@ -4,8 +4,6 @@ Called by `reconciler`, with the actions from `planning.planner`. `RunJob` start
 release. Next, `publishing` signs the release when its version is saved as Ready, and links it for clients.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass

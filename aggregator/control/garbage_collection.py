@@ -7,8 +7,6 @@ restart does not reset the period. If the resource reappears, the mark is remove
 Tests: tests/aggregator/embedded/test_reconciler.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable
 from datetime import datetime, timedelta
 from functools import partial

@@ -1,7 +1,5 @@
 """The interface through which the reconciler runs merge jobs, as child processes or as Kubernetes Jobs."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from datetime import datetime

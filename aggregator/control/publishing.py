@@ -7,8 +7,6 @@ model. A server without access to the store first downloads the release from the
 Tests: tests/aggregator/embedded/test_reconciler.py, tests/aggregator/embedded/test_restore.py.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 from base64 import b64decode
@@ -80,6 +78,6 @@ def _is_finalised(release: Path, *, signed: bool) -> bool:
         if not signed:
             return True
         statement = b64decode(json.loads((release / SIGNATURE_FILE).read_bytes())["dsseEnvelope"]["payload"])
-    except (ReleaseError, OSError, ValueError, KeyError, TypeError):
+    except ReleaseError, OSError, ValueError, KeyError, TypeError:
         return False
     return checksums[CHECKSUMS_FILE].encode() in statement

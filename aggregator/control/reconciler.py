@@ -5,8 +5,6 @@ Run by `cluster.controller` or `embedded.main`. Next, `planning.planner.plan_rou
 Tests: tests/aggregator/embedded/test_reconciler.py, tests/aggregator/embedded/test_restore.py.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -5,10 +5,7 @@ The resources are Kubernetes-style objects: policies, vectors, versions and base
 Tests: tests/aggregator/registries/test_contract.py, tests/aggregator/registries/test_stories.py.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
-from typing import TypeVar
 
 from aggregator.resources.common import Resource
 from aggregator.resources.policy import MergePolicy
@@ -16,17 +13,15 @@ from aggregator.resources.vector import DataVector
 from aggregator.resources.version import ModelVersion, Phase
 from datavector.errors import ApiConflict, ApiRejected
 
-ResourceT = TypeVar("ResourceT", bound=Resource)
-
 
 class ResourceReader(ABC):
     """Read access to resources."""
 
     @abstractmethod
-    def all(self, kind: type[ResourceT]) -> list[ResourceT]:
+    def all[ResourceT: Resource](self, kind: type[ResourceT]) -> list[ResourceT]:
         """List the resources of a kind, in no particular order."""
 
-    def by_name(self, kind: type[ResourceT]) -> dict[str, ResourceT]:
+    def by_name[ResourceT: Resource](self, kind: type[ResourceT]) -> dict[str, ResourceT]:
         return {resource.name: resource for resource in self.all(kind)}
 
     def policies(self) -> list[MergePolicy]:
@@ -46,7 +41,7 @@ class Registry(ResourceReader):
     """
 
     @abstractmethod
-    def add(self, resource: ResourceT) -> ResourceT:
+    def add[ResourceT: Resource](self, resource: ResourceT) -> ResourceT:
         """Create a resource with its status, and return it. If the name is taken, return the existing one unchanged."""
 
     @abstractmethod
@@ -78,7 +73,7 @@ def deleted_error(resource: Resource) -> ApiConflict:
     return ApiConflict(f"{resource.kind_name} {resource.name}", "it was deleted")
 
 
-def with_saved_status(stored: ResourceT, resource: ResourceT) -> ResourceT:
+def with_saved_status[ResourceT: Resource](stored: ResourceT, resource: ResourceT) -> ResourceT:
     """Return `stored` with the status of `resource`, after the checks of the API server and the CRDs. See `save`."""
     subject = f"{resource.kind_name} {resource.name}"
     if resource.metadata.resource_version != stored.metadata.resource_version:
@@ -91,6 +86,6 @@ def with_saved_status(stored: ResourceT, resource: ResourceT) -> ResourceT:
     return stored.model_copy(update={"status": resource.status})
 
 
-def with_resource_version(resource: ResourceT, resource_version: str) -> ResourceT:
+def with_resource_version[ResourceT: Resource](resource: ResourceT, resource_version: str) -> ResourceT:
     metadata = resource.metadata.model_copy(update={"resource_version": resource_version})
     return resource.model_copy(update={"metadata": metadata})

@@ -13,8 +13,6 @@ The deletion of a single resource is taken to be deliberate. Only the following 
 Failed versions are not restored, nor are vectors that have no file and are in no model: users are asked to delete them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 
 from aggregator.control.planning.input_status import is_erased_as_replaced, mark_restored

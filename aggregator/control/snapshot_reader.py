@@ -5,8 +5,6 @@ Nothing here writes, except that the store removes damaged evaluation files when
 Tests: tests/aggregator/embedded/test_reconciler.py, tests/aggregator/control/planning/test_planner.py.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Mapping
 from dataclasses import replace

@@ -3,8 +3,6 @@
 Tests: tests/aggregator/embedded/test_reconciler.py.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Mapping

@@ -9,8 +9,6 @@ The aggregator's folder and each hospital's can be moved to another machine. Non
 Tests: tests/aggregator/embedded/test_start_kit.py, tests/integration/test_guides.py.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass

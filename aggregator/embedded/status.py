@@ -5,8 +5,6 @@ It shows the status that the planner has stored in the resources. A cluster's st
 Tests: tests/aggregator/embedded/test_main.py, tests/aggregator/embedded/test_status.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing
 from pathlib import Path

@@ -6,8 +6,6 @@ of the versions that it builds on.
 Tests: tests/aggregator/test_job.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager
 from dataclasses import dataclass, replace

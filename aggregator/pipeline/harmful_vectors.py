@@ -3,8 +3,6 @@
 Tests: tests/aggregator/pipeline/test_harmful_vectors.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence, Set
 
 import numpy as np

@@ -6,8 +6,6 @@ head, because vectors add up only if they serve the same classifier.
 Called by `VersionBuilder.adapt_head`, after the merge. Next, the job writes the release.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -7,8 +7,6 @@ model can hardly tell apart is not found. `python -m bench.safeguards.screening`
 Tests: tests/aggregator/pipeline/test_swapped_labels.py.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 Their logits cannot simply be constant, because every version of DataVector rejects such a release in its parity test.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 import numpy as np

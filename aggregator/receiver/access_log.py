@@ -9,8 +9,6 @@ certificate gets at most MAX_LINES_PER_MINUTE lines for failed calls, and as man
 lines has the field `more`, which says that further lines are suppressed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import time

@@ -5,8 +5,6 @@ The account confirms a request, and tells an agent that was restored from a back
 Tests: tests/aggregator/receiver/test_erasures.py.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Collection, Iterator
 from contextlib import suppress

@@ -5,8 +5,6 @@ Callers are hospitals or readers. A certificate's *trust domain* is the SPIFFE n
 Tests: tests/aggregator/receiver/test_service.py, tests/aggregator/receiver/test_overload.py.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -1,7 +1,5 @@
 """The receiver's deny list. It fails closed: while the file is unreadable, every caller is denied."""
 
-from __future__ import annotations
-
 import logging
 import time
 from pathlib import Path

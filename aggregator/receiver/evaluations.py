@@ -1,7 +1,5 @@
 """Evaluations: a hospital runs a release on its held-out patients, and submits the results."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator
 
 from aggregator.receiver.metrics import Metrics

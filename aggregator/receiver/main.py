@@ -1,7 +1,5 @@
 """The receiver's process: next to the operator (`datavector receiver`), or inside the embedded aggregator."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import signal

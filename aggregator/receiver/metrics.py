@@ -1,7 +1,5 @@
 """The aggregator's Prometheus metrics. Names follow https://prometheus.io/docs/practices/naming."""
 
-from __future__ import annotations
-
 import collections
 from collections.abc import Iterable, Mapping
 

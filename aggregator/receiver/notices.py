@@ -1,7 +1,5 @@
 """What a poll tells a hospital about its own work that is not used. A notice names no other hospital."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from aggregator.control.planning.vector_index import VectorIndex

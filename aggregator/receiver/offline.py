@@ -10,8 +10,6 @@ which they were written. A *query* is a call that only asks for information: see
 Tests: tests/agent/transport/test_offline_client.py, tests/integration/test_offline_bundles.py.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import logging

@@ -6,8 +6,6 @@ hospital.
 Tests: tests/aggregator/receiver/test_generations.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime

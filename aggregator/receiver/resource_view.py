@@ -6,16 +6,14 @@ is *unverified* (`only_said`) if the aggregator never received the data.
 Tests: tests/aggregator/receiver/test_uploads.py, tests/aggregator/store/test_inbox.py.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable, Sequence
 from datetime import datetime
 from pathlib import Path
 
 from aggregator.control.planning.revocation import mark_withdrawn, revoke_affected
-from aggregator.control.registry import ResourceReader, ResourceT
-from aggregator.resources.common import utc_now
+from aggregator.control.registry import ResourceReader
+from aggregator.resources.common import Resource, utc_now
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector
 from aggregator.resources.version import ModelVersion, Phase, VersionInput
@@ -61,10 +59,10 @@ class ResourceView(ResourceReader):
         self._refresh()
         return self._is_loaded
 
-    def all(self, kind: type[ResourceT]) -> list[ResourceT]:
+    def all[ResourceT: Resource](self, kind: type[ResourceT]) -> list[ResourceT]:
         self._refresh()
         by_kind = {MergePolicy: self._view.policies, DataVector: self._vectors.values(), ModelVersion: self._versions}
-        return [*by_kind[kind]]  # type: ignore[list-item]
+        return [*by_kind[kind]]  # type: ignore[index, list-item]
 
     def revoked_among(self, version_names: Iterable[str]) -> list[str]:
         """Return those of a client's versions that must no longer be used.

@@ -6,8 +6,6 @@ withdrawals. It only stores them and calls `wake`: the reconciler decides what f
 A reader's `call.hospital` is empty.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Collection, Iterator

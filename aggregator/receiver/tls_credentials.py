@@ -3,8 +3,6 @@
 Tests: tests/aggregator/receiver/test_certificate_renewal.py.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from datetime import datetime

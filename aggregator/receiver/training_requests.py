@@ -6,8 +6,6 @@ asked, and only as many as the cohort needs.
 Tests: tests/aggregator/receiver/test_generations.py.
 """
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta
 from typing import NamedTuple
 

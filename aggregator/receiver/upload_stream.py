@@ -6,8 +6,6 @@ size and digest.
 Tests: tests/aggregator/receiver/test_uploads.py.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable

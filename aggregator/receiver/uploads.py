@@ -12,8 +12,6 @@ Until a vector is recorded, it has an upload folder with the partial file and a 
 it will become. A withdrawal therefore covers unfinished uploads too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging
@@ -492,7 +490,7 @@ def _read_pending_record(folder: Path) -> DataVector | None:
     """Read the pending record in an upload folder. Return None if it is missing or damaged."""
     try:
         return DataVector.parse(json.loads((folder / PENDING_RECORD_FILE).read_bytes()))
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         return None
 
 

@@ -1,7 +1,5 @@
 """The BaseModel resource: a pretrained classifier that hospitals fine-tune."""
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 from pydantic import Field

@@ -5,8 +5,6 @@ The same classes describe custom resources in Kubernetes, and SQLite rows in an 
 API: do not rename them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime, timedelta
 from types import MappingProxyType

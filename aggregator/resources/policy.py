@@ -5,8 +5,6 @@ Field names are a public API; their descriptions say what they mean.
 Tests: tests/aggregator/resources/test_validation.py, tests/aggregator/resources/test_crds.py.
 """
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta
 from typing import Annotated, ClassVar, Literal, Self
 

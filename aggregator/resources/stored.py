@@ -7,9 +7,7 @@ tests/tools/check_crds.py.
 Tests: tests/aggregator/resources/test_legacy_resources.py.
 """
 
-from __future__ import annotations
-
-from typing import Any, TypeVar
+from typing import Any
 
 from aggregator.resources.common import UNIX_EPOCH, Resource
 from aggregator.resources.policy import MergePolicy
@@ -17,7 +15,6 @@ from aggregator.resources.update import Outcome, StepName, UpdateReason
 from aggregator.resources.vector import DataVector
 from aggregator.resources.version import SERVED, TERMINAL_PHASES, ModelVersion, Phase
 
-ResourceT = TypeVar("ResourceT", bound=Resource)
 Json = dict[str, Any]
 
 # Up to 0.13.0, the API server stored this default as `job.resources` of every MergePolicy.
@@ -27,7 +24,7 @@ STORED_JOB_DEFAULT = {
 }
 
 
-def decode(kind: type[ResourceT], content: Json) -> ResourceT:
+def decode[ResourceT: Resource](kind: type[ResourceT], content: Json) -> ResourceT:
     """Parse a stored resource. Fields that no longer exist are dropped.
 
     Raises:

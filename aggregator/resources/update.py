@@ -3,8 +3,6 @@
 This is the only record of an update. `control.planning.updates` writes it, and the receiver reads it from the view.
 """
 
-from __future__ import annotations
-
 from datetime import datetime
 from enum import StrEnum
 from typing import Any

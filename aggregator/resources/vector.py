@@ -3,8 +3,6 @@
 Tests: tests/aggregator/resources/test_validation.py, tests/aggregator/resources/test_crds.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from datetime import datetime
 from enum import StrEnum

@@ -6,8 +6,6 @@ of the versions that it builds on, and marks these as `held`.
 Tests: tests/aggregator/resources/test_validation.py, tests/aggregator/resources/test_crds.py.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable
 from datetime import datetime

@@ -11,8 +11,6 @@ Invariants:
 - Only one store writes to a target, and only while it holds the store's backup lock.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import logging
@@ -28,7 +26,7 @@ from fnmatch import fnmatchcase
 from importlib import metadata
 from pathlib import Path
 from threading import Lock
-from typing import IO, Any, TypeVar, cast
+from typing import IO, Any, cast
 
 from aggregator.resources.version import Phase
 from aggregator.settings import URL_SCHEME
@@ -80,9 +78,6 @@ TRANSFER_THREADS = 8
 MAX_UPLOAD_PASSES = 5  # a pass over the store, or one upload, is repeated if `view.json`, or the file, changed
 DAY = timedelta(days=1)
 SOFTWARE = metadata.version("datavector")  # an upgrade prunes again, as the rules for pruning may have changed
-
-Item = TypeVar("Item")
-Result = TypeVar("Result")
 
 
 class NoBackups(NotFound):
@@ -273,7 +268,7 @@ class BackupRepository:
                         if blob_sizes.get(sha256) != size:
                             self._target.put(f"files/{sha256}", cast(IO[bytes], reader), size)
                             blob_sizes[sha256] = size
-                except (TargetError, OSError):
+                except TargetError, OSError:
                     if not reader.has_changed:
                         raise
                     if attempts_left > 1:
@@ -537,7 +532,7 @@ class BackupRepository:
         return True
 
 
-def _map_in_threads(label: str, function: Callable[[Item], Result], items: list[Item]) -> list[Result]:
+def _map_in_threads[Item, Result](label: str, function: Callable[[Item], Result], items: list[Item]) -> list[Result]:
     """Map `function` over `items` in threads, with a progress bar. After an error, no further item is started."""
     results = []
     with progress(label) as report_progress, ThreadPoolExecutor(TRANSFER_THREADS) as pool:

@@ -5,8 +5,6 @@ Credentials, region, endpoint and CA come from the variables that the provider's
 The package `obstore` is the client for S3 and similar services.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import re

@@ -7,8 +7,6 @@
 Transient files are not backed up. Nor is the SQLite database of resources: `view.json` has a copy of them all.
 """
 
-from __future__ import annotations
-
 import hashlib
 import io
 import json

@@ -3,8 +3,6 @@
 A *target* is where the aggregator's backups are kept. `backup_layout.py` describes its folders.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import secrets

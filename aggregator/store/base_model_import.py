@@ -1,7 +1,5 @@
 """Imports a base model into an aggregator's store, which may be in use, and builds its Kubernetes object."""
 
-from __future__ import annotations
-
 import gzip
 import io
 import shutil

@@ -8,8 +8,6 @@ a ConfigMap to the files above, in the store. A denial stays until an administra
 rollback nor a restored ConfigMap readmits anyone.
 """
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from collections.abc import Collection, Iterator, Sequence

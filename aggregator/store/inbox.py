@@ -10,14 +10,12 @@ A withdrawal file overrides the consent in a vector's resource, even if that res
 a backup, or belongs to another hospital that sent the same bytes.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 from collections.abc import Callable, Iterable, Mapping
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from pydantic import ValidationError
 
@@ -36,8 +34,6 @@ from datavector.utils.fs import atomic_write, fsync, write_json
 logger = logging.getLogger(__name__)
 
 VIEW_FILE = "view.json"
-
-Parsed = TypeVar("Parsed")
 
 
 class View(FrozenModel):
@@ -227,7 +223,7 @@ class Inbox:
         return self._withdrawals_folder / f"{withdrawal.digest.removeprefix('sha256:')}.json"
 
 
-def _parse_file(path: Path, parse: Callable[[dict[str, Any]], Parsed]) -> Parsed:
+def _parse_file[Parsed](path: Path, parse: Callable[[dict[str, Any]], Parsed]) -> Parsed:
     try:
         return parse(json.loads(path.read_bytes()))
     except (ValueError, ValidationError) as error:

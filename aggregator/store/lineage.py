@@ -6,8 +6,6 @@ versions. A version of DataVector up to 0.22.0 may also list guests' statistics,
 Tests: tests/aggregator/control/planning/test_revocation.py, tests/aggregator/store/test_histories.py.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection, Iterable
 from contextlib import suppress

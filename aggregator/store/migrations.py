@@ -9,14 +9,11 @@ Kubernetes objects are not rewritten. The operator parses each with `decode`, as
 Tests: tests/aggregator/store/test_migrations.py, tests/aggregator/resources/test_legacy_resources.py.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import shutil
 from contextlib import closing, suppress
 from pathlib import Path
-from typing import TypeVar
 
 from aggregator.resources.common import Resource, utc_now
 from aggregator.resources.policy import MergePolicy
@@ -33,7 +30,6 @@ from datavector.wire.causes import Cause
 
 logger = logging.getLogger(__name__)
 
-ResourceT = TypeVar("ResourceT", bound=Resource)
 
 KINDS: dict[str, type[Resource]] = {kind.kind_name: kind for kind in (MergePolicy, DataVector, ModelVersion)}
 
@@ -100,7 +96,7 @@ def _migrate_view(root: Path) -> None:
             vectors=tuple(decode(DataVector, content) for content in stored["vectors"]),
             versions=tuple(decode(ModelVersion, content) for content in stored["versions"]),
         )
-    except (FileNotFoundError, KeyError, TypeError, ValueError):  # the reconciler writes it from the registry
+    except FileNotFoundError, KeyError, TypeError, ValueError:  # the reconciler writes it from the registry
         return
     view.write(root)
 
@@ -120,7 +116,7 @@ def _migrate_queued_vectors(root: Path) -> None:
         path.unlink()
 
 
-def _parse_json(kind: type[ResourceT], text: str | bytes, source: Path) -> ResourceT:
+def _parse_json[ResourceT: Resource](kind: type[ResourceT], text: str | bytes, source: Path) -> ResourceT:
     try:
         return decode(kind, json.loads(text))
     except ValueError as error:

@@ -1,7 +1,5 @@
 """Detects that the disk of a backup folder is not mounted, so that no backup lands on the system disk."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

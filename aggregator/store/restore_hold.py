@@ -17,8 +17,6 @@ The backup also lacks later merges, so no vector that was sent before the restor
 Tests: tests/aggregator/embedded/test_restore.py.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping, Set
 from contextlib import suppress

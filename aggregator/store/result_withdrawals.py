@@ -6,8 +6,6 @@ A record covers the results whose files were written until its time, and so spar
 have the same bytes, so a digest would not do. Backups keep the times of files, and never roll this folder back.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from pathlib import Path

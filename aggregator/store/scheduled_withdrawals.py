@@ -10,8 +10,6 @@ and the reconciler need no lock, and neither a repeated call nor a restore can e
 Tests: tests/aggregator/receiver/test_erasures.py.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 from collections.abc import Collection

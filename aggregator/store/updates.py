@@ -7,19 +7,15 @@ If the file is lost or damaged, it fills again as agents poll.
 Tests: tests/aggregator/receiver/test_generations.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Literal, TypeVar
+from typing import Literal
 
 from pydantic import Field
 
 from aggregator.resources.common import FrozenModel
 from aggregator.store.files import Store
 from datavector.utils.fs import write_json
-
-Record = TypeVar("Record", bound=FrozenModel)
 
 
 class AgentStatus(FrozenModel):
@@ -81,9 +77,9 @@ def write_record(store: Store, path: Path, record: FrozenModel) -> None:
     write_json(path, record.model_dump(mode="json", by_alias=True), mode=0o600)
 
 
-def read_record(path: Path, kind: type[Record]) -> Record | None:
+def read_record[Record: FrozenModel](path: Path, kind: type[Record]) -> Record | None:
     """Return None if the file is missing or damaged. Unknown fields are dropped."""
     try:
         return kind.model_validate_json(path.read_bytes(), extra="ignore")
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         return None

@@ -1,7 +1,5 @@
 """A reader that keeps a file which changes during its upload from being stored under its earlier digest."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import os

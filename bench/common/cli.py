@@ -1,7 +1,5 @@
 """Command-line arguments that several benchmarks share."""
 
-from __future__ import annotations
-
 import argparse
 
 

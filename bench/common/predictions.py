@@ -1,7 +1,5 @@
 """Run a release on files, all of which must be readable."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 

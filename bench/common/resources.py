@@ -1,7 +1,5 @@
 """Measure time and memory, of functions and of processes. Linux only."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

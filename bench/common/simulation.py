@@ -1,7 +1,5 @@
 """Open a finished simulation, for the benchmarks that need real vectors."""
 
-from __future__ import annotations
-
 import argparse
 import json
 from pathlib import Path

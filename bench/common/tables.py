@@ -1,7 +1,5 @@
 """Print a benchmark's table."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 
 from datavector.apps.simulation.report.tables import align_columns

@@ -7,8 +7,6 @@ after an interruption. Downloads are kept in OUTPUT/.cache, which may be deleted
 docs/simulate-your-images.md#public-data-sets has the `simulate` command of each set.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Brain MRI slices in four classes, without patient IDs."""
 
-from __future__ import annotations
-
 import hashlib
 
 from bench.datasets.dataset import MANIFEST, Dataset, Manifests, Sample, decode

@@ -1,7 +1,5 @@
 """Write a data set's folder. It gets its final name only when it is complete."""
 
-from __future__ import annotations
-
 import csv
 import io
 from collections.abc import Sequence

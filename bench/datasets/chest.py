@@ -1,7 +1,5 @@
 """Frontal chest X-rays of ChestX-ray14 with eight findings. A hospital is a detector, known by its pixel spacing."""
 
-from __future__ import annotations
-
 import csv
 import gzip
 import statistics

@@ -1,7 +1,5 @@
 """The definition of a data set: its sources, the images that it selects from them, and its credits."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Knee X-rays in five Kellgren-Lawrence grades, with both knees of each patient."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Read the files of one commit from a git server, through a shallow partial clone that holds only those files."""
 
-from __future__ import annotations
-
 import io
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Dermoscopic images of HAM10000 in seven classes, from four real clinics."""
 
-from __future__ import annotations
-
 import csv
 import math
 from collections.abc import Iterator, Mapping

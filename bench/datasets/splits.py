@@ -1,7 +1,5 @@
 """Random splits that are the same everywhere. They use a hash, because NumPy's random streams may change."""
 
-from __future__ import annotations
-
 import hashlib
 from collections import defaultdict
 from collections.abc import Iterable, Mapping

@@ -8,8 +8,6 @@ trains once with each fraction of dropped patches, on short stacks of the synthe
 half of the stacks, one slice shows a lesion of about the size of a patch.
 """
 
-from __future__ import annotations
-
 import os
 import tempfile
 import time

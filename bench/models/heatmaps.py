@@ -5,8 +5,6 @@
 The controls are the image's centre, a random pixel, and the map of the same network with its weights shuffled.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from copy import deepcopy
 from dataclasses import replace
@@ -44,7 +42,7 @@ def main() -> None:
     model = Model.open(arguments.release, None)
     resizing, network = split_at_pixels(shuffle_weights(load_graph(arguments.release)))
     shuffled = replace(model, runtime=Runtime(network, resizing=resizing))
-    hits = defaultdict(list)
+    hits: dict[str, list[float]] = defaultdict(list)
     for number in range(arguments.images):
         image, is_lesion = draw_off_centre(arguments.seed, number)
         hits["Heat map"].append(peaks_inside(model, image, is_lesion))

@@ -7,8 +7,6 @@ The recorded models take turns. A release's figure is computed from noisy histog
 upload them. Each truth is the population's exact value for the same classes, and for a release with the same weights.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import replace

@@ -5,8 +5,6 @@
 The simulation needs the row `merged`. Each model is fitted by the agent's code.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial

@@ -3,8 +3,6 @@
 Every decision, also the release's, uses thresholds from the other nine tenths of the test patients.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
@@ -114,7 +112,7 @@ class Comparison:
             rows[f"{name}, {label}"] = [
                 str(local_folds[name, label]),
                 " -> ".join(f"{side.positive / max(side.total, 1):.1%}" for side in others),
-                *map("{} -> {}".format, change.before.with_class, change.after.with_class),
+                *map("{} -> {}".format, change.before.with_class, change.after.with_class, strict=True),
                 str(counts[POSITIVE_TO_INDETERMINATE]),
             ]
         titles = ("Local folds", "False positives", *DecisionCounts._fields, "Positive to indeterminate")

@@ -7,8 +7,6 @@
 each model is taken to have one that refuses nothing.
 """
 
-from __future__ import annotations
-
 from itertools import compress
 from pathlib import Path
 

@@ -7,8 +7,6 @@ of the percentiles 1 and 99: once, as in `predict`, or twice, as its graph appli
 that `read_case` gives for views of several shapes.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 
@@ -34,7 +32,7 @@ def compare(model: Model, expected: Batch, actual: Batch) -> tuple[float, bool, 
         classes = result["classes"] if result["status"] == "classified" else []
         decisions.append({entry["label"]: entry["decision"] for entry in classes})
     before, after = first["probabilities"], second["probabilities"]
-    return np.abs(before - after).max(), before.argmax() != after.argmax(), decisions[0] != decisions[1]
+    return float(np.abs(before - after).max()), before.argmax() != after.argmax(), decisions[0] != decisions[1]
 
 
 def windowed_once_and_twice(model: Model, path: Path) -> tuple[Batch, Batch]:

@@ -10,8 +10,6 @@ PatientID and diagnosis; and `lesions.csv`, which lists the slices with a lesion
 prints how often the slice that a release reports as decisive shows the lesion.
 """
 
-from __future__ import annotations
-
 import csv
 from collections.abc import Iterable, Sequence
 from concurrent.futures import ProcessPoolExecutor

@@ -4,8 +4,6 @@ Each family gets a small member with random weights. Two hospitals train it for 
 ONNX Runtime's features for the merged weights are compared with torch's. A family that fails prints its error.
 """
 
-from __future__ import annotations
-
 import sys
 import tempfile
 from dataclasses import dataclass, field

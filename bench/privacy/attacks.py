@@ -16,8 +16,6 @@ calibrate its scores by the control's. Of all dampings and combinations the stro
 are saved in the simulation's folder, so a second run only prints them.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace

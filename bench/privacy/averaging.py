@@ -7,8 +7,6 @@ away. The table has the cosine between the third's vector and the mean of the re
 combination of them. The control is the mean's cosine to the vector of a fourth hospital, which is in no release.
 """
 
-from __future__ import annotations
-
 import tempfile
 from dataclasses import replace
 from pathlib import Path

@@ -7,8 +7,6 @@ the shared head, which is public, and some other labelled images.
 All constants but the larger dampings were chosen on vectors without noise, of 200 knee X-rays at 70 px.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from enum import StrEnum

@@ -12,8 +12,6 @@ error of the classes' AUROCs; how often the 95% intervals hold the truth, for th
 threshold for 95% sensitivity; and the true sensitivity and specificity at that threshold.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The candidates of a membership inference attack on a hospital, and how an attack's scores are judged."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

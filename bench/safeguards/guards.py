@@ -5,8 +5,6 @@
 In each generation, the last hospital's vector is forged in turn.
 """
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -40,7 +38,7 @@ def main() -> None:
     federation = open_simulation(arguments.data, arguments.simulation)
     for number in range(federation.last_generation + 1):
         vectors = stored_vectors(federation, number)
-        steps = np.array([federation.schedule(federation.hospitals[name]).total_steps for name in vectors])
+        steps = np.array([federation.schedule(federation.hospitals[name]).total_steps for name in vectors], float)
         *others, last = map(MergeInput, vectors.values())
         measures = measure_vectors(federation.base, [*others, last])
         print_measures(f"Generation {number}", [*vectors], measures)

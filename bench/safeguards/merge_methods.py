@@ -7,8 +7,6 @@ it merges the retrained vectors instead, which exist only with noise. Each cell 
 with the shared head, and with the adapted head of a release.
 """
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Mapping
 from dataclasses import replace

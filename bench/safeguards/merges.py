@@ -1,7 +1,5 @@
 """A simulation's vectors and merged weights, without the screening and the release that the merge Job adds."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from datavector.apps.simulation.federation import Federation

@@ -3,8 +3,6 @@
 One image of each patient is used, so every match is false. Copies are then planted: resized, darker, and saved as JPEG.
 """
 
-from __future__ import annotations
-
 import argparse
 import io
 from collections.abc import Callable, Sequence

@@ -10,8 +10,6 @@ With --leak, detectors are also fitted on random halves of the simulation's refe
 half from the other. In the control, the halves are shuffled.
 """
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Mapping
 from dataclasses import replace

@@ -6,8 +6,6 @@ Each data set is a hospital, to which the others are foreign. The network is the
 on the images that it is not fitted on.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

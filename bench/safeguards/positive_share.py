@@ -8,8 +8,6 @@ change, the hospital's highest 10% of scores are positive in the baseline, and t
 table has the worst class. A draw is one look, whereas Prometheus looks continuously.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -8,8 +8,6 @@ pair of its classes. A swap's *shift* is the largest change that it causes in th
 threshold, on the true labels. It is harmful above 5 points.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import combinations
 from pathlib import Path

@@ -8,8 +8,6 @@ its two commonest classes swapped. The last column counts the honest merges that
 vectors. The model must be one of single images with one label.
 """
 
-from __future__ import annotations
-
 import tempfile
 from collections import defaultdict
 from collections.abc import Iterator, Sequence

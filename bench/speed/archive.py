@@ -6,8 +6,6 @@ The network is tiny, so that what grows with the archive stands out. Anonymous m
 files, which Linux drops when it needs room. The temporary folder needs 150 kB of disk for each image.
 """
 
-from __future__ import annotations
-
 import io
 import multiprocessing
 import re

@@ -6,8 +6,6 @@ Each step runs in a new process, as after a restart, and its time leaves out the
 size. The files are on a local disk, and the agent's pause before its second look is skipped.
 """
 
-from __future__ import annotations
-
 import io
 import multiprocessing
 import resource

@@ -8,8 +8,6 @@ The first compares a default training step with its linear layers' matrix produc
 that a busy machine slows both alike.
 """
 
-from __future__ import annotations
-
 import argparse
 import mmap
 import statistics

@@ -4,8 +4,6 @@ Training is compared with a plain PyTorch loop on the same GPU. Weights and imag
 Without a GPU the CPU is measured, with fewer images.
 """
 
-from __future__ import annotations
-
 import tempfile
 import time
 from functools import partial

@@ -6,8 +6,6 @@ The Job compares and merges the vectors, adapts the head and writes the release.
 simulation's send copies of its real vectors, with a little noise added.
 """
 
-from __future__ import annotations
-
 import sys
 import tempfile
 from dataclasses import replace

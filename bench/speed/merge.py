@@ -5,8 +5,6 @@ processes on 8 checkpoints of that size, and memory at 8 and 200 vectors of a sm
 installed in an environment of its own; where that fails, its columns are missing.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -3,8 +3,6 @@
 `python -m bench.speed.network` prints a column for each backbone. Weights and images are random, which changes no time.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

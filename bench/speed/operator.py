@@ -8,8 +8,6 @@ The operator has settled once it has marked all vectors as stored, and then one 
 the same watch, after those of the others.
 """
 
-from __future__ import annotations
-
 import hashlib
 import sys
 import tempfile

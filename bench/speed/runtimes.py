@@ -5,8 +5,6 @@
 The images are enlarged to 2, 6 and 12 megapixels, and get a camera's noise. Needs `pip install openvino`.
 """
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

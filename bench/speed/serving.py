@@ -15,8 +15,6 @@ prints the latency of one request: alone, while three slow clients upload 60 MiB
 sent photographs and disconnected.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import socket
@@ -157,7 +155,7 @@ def measure_beside_slow_clients(release: Path, image: bytes) -> None:
 def succeeds(request: Request) -> bool:
     try:
         request()
-    except (OSError, HTTPException, AssertionError):
+    except OSError, HTTPException, AssertionError:
         return False
     return True
 

@@ -1,7 +1,5 @@
 """The cost of an upload beside Python's ssl, the receiver's memory, and the cost of resuming after an outage."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import socket

@@ -1,7 +1,5 @@
 """`datavector.load_release`: load a release once, and classify images with it."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 from pathlib import Path

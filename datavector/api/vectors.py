@@ -3,8 +3,6 @@
 State dicts may hold PyTorch tensors or NumPy arrays. This module never imports torch.
 """
 
-from __future__ import annotations
-
 import hashlib
 import sys
 import warnings

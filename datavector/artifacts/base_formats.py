@@ -6,8 +6,6 @@ for it, and `datavector base upgrade` creates its successor.
 `datavector.artifacts.base_model` calls this when it reads the file, and otherwise knows only the newest.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

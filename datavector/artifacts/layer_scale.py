@@ -5,8 +5,6 @@ with the weights, so folded blocks would learn up to eight times too fast or too
 the factors as frozen tensors, and only a release has them folded. So do some retired base models.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 # Within a block: the name of each LayerScale tensor, and the layer whose output it multiplies.

@@ -4,8 +4,6 @@ Its training split fits the shared head, and adapts it for each release. Its hel
 before any hospital receives that model.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from pathlib import Path
 from zipfile import BadZipFile
@@ -79,7 +77,7 @@ def _subsample_indices(reference: ReferenceImages) -> NDArray[np.int64]:
     by_priority = shuffled[np.argsort(np.minimum(ranks, MIN_SAMPLES_PER_STRATUM), kind="stable")]
     if len(reference.sizes):
         by_priority = by_priority[reference.sizes[by_priority].cumsum() <= MAX_CASE_IMAGES]
-    return np.sort(by_priority[:MAX_REFERENCE_SAMPLES])
+    return np.asarray(np.sort(by_priority[:MAX_REFERENCE_SAMPLES]))
 
 
 def load_reference(base: BaseModelFolder) -> ReferenceImages | None:

@@ -5,8 +5,6 @@ for byte, so headers are compared, not parsed. The format is described at
 https://github.com/huggingface/safetensors#format.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os

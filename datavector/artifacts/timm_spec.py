@@ -3,8 +3,6 @@
 This module needs neither torch nor timm: the aggregator reads base models, but never builds them.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -6,8 +6,6 @@ The recipe is stored in `base.json` and covered by the base model's digest, so a
 field names are keys of `base.json`. Do not rename them.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, replace

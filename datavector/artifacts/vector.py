@@ -7,8 +7,6 @@ for byte, so the receiver parses nothing: it checks the length, the header, the 
 `agent.transport.upload` sends the file, which the receiver checks with `VectorScanner`.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 from collections.abc import Iterator, Mapping
@@ -47,7 +45,7 @@ def _is_written(path: Path, base: BaseModelFolder, deltas: Iterator[FloatArray])
         with open_vector(path, base) as file:
             pairs = zip(file.layout.tensors, deltas, strict=True)
             return all(file.read(spec.name).tobytes() == delta.tobytes() for spec, delta in pairs)
-    except (OSError, WrongLayout):
+    except OSError, WrongLayout:
         return False
 
 

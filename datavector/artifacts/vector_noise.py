@@ -9,8 +9,6 @@ stream is SHAKE-256. The state of NumPy's generators could be recovered from the
 and their distributions may change with NumPy's version.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """Assemble weights files from a base model, merged weights or an adapted head."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from pathlib import Path

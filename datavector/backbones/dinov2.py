@@ -4,8 +4,6 @@ The network is torchvision's VisionTransformer, with LayerScale in `ScaledBlock`
 the class token and the mean of the patch tokens.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Mapping

@@ -5,8 +5,6 @@ The architectures are DINOv2, timm's models, torchvision's classifiers and Effic
 Tests: tests/datavector/base_creation/test_create_base.py, tests/datavector/training/test_inference.py.
 """
 
-from __future__ import annotations
-
 import difflib
 from pathlib import Path
 from typing import Any

@@ -5,8 +5,6 @@ A base model comes from the aggregator, and `timm.create_model` can read files a
 plain identifier, and an argument must be listed here, with a bounded number, a boolean or one of a few fixed words.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ timm is an optional dependency, so it is imported only when a network is built.
 Tests: tests/datavector/backbones/test_timm.py.
 """
 
-from __future__ import annotations
-
 import difflib
 import math
 import threading

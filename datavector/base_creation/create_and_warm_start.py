@@ -1,7 +1,5 @@
 """`datavector base create`: a base model from a pretrained network and a reference set, with its ONNX graph."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory

@@ -1,7 +1,5 @@
 """Create a base model from a pretrained network: with a random head, its recipe, and its measured noise."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path

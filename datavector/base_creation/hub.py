@@ -1,7 +1,5 @@
 """Download pretrained weights from huggingface.co: first the small files that describe them, then the weights."""
 
-from __future__ import annotations
-
 import glob
 import sys
 from collections.abc import Collection, Iterable, Iterator
@@ -90,7 +88,7 @@ def _find_cached_checkpoint(repository: str, revision: str) -> Path | None:
             _import_hub().snapshot_download(repository, revision=revision, allow_patterns=[], local_files_only=True)
         )
         return folder / choose_checkpoint_name([file.name for file in folder.iterdir()], str(folder))
-    except (FileNotFoundError, ArtifactError):
+    except FileNotFoundError, ArtifactError:
         return None
 
 

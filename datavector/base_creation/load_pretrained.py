@@ -1,7 +1,5 @@
 """Copy the backbone weights of a third-party checkpoint into a network."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Collection, Mapping
 from functools import partial

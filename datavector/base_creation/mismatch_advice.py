@@ -1,7 +1,5 @@
 """Advise which options make a checkpoint fit, from its surplus tensors and the configuration beside it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 

@@ -4,8 +4,6 @@ The level is the highest of `LEVELS` at which the features of generated images m
 measuring it needs no patient's image. Networks differ widely: DINOv2-S trains well with 8%, and 1% destroys ResNet-50.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping, Sequence
 

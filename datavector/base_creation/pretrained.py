@@ -1,7 +1,5 @@
 """Find pretrained weights, their licence and their normalisation: on huggingface.co, on disk, or in a package."""
 
-from __future__ import annotations
-
 import json
 import re
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Read the configuration that timm, transformers or OpenCLIP saved beside weights, as arguments of a timm model."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace

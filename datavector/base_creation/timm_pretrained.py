@@ -3,8 +3,6 @@
 Tests: tests/datavector/backbones/test_timm.py, tests/datavector/base_creation/test_foundation_models.py.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Convert checkpoints to the tensors of a timm backbone: Hugging Face ViT, DINOv2 and CLIP, and other input sizes."""
 
-from __future__ import annotations
-
 import re
 import sys
 

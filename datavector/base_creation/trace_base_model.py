@@ -3,8 +3,6 @@
 Tests: tests/datavector/base_creation/test_create_base.py, tests/datavector/release/test_write.py.
 """
 
-from __future__ import annotations
-
 import logging
 import warnings
 from collections.abc import Sequence

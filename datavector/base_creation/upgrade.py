@@ -3,8 +3,6 @@
 The successor has the same backbone, classes, preprocessing and reference set. Its shared head and its recipe are new.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Unpack

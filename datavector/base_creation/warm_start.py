@@ -1,7 +1,5 @@
 """Read the aggregator's reference set, and *warm-start* a base model on it: fit the shared head."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

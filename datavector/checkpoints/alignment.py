@@ -6,8 +6,6 @@ The *base* is the pretrained checkpoint, and the *models* were fine-tuned from i
 Tests: tests/datavector/merge/test_checkpoints.py.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Mapping, Sequence

@@ -1,13 +1,10 @@
 """Open a checkpoint in any supported format. The format is detected from the content, not from the file name."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TypeVar
 
 from safetensors import SafetensorError, safe_open
 
@@ -22,8 +19,6 @@ from datavector.utils.fs import sha256_file
 
 GIT_LFS_POINTER = b"version https://git-lfs"
 COPY_AGAIN = "download or copy it again"
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -144,7 +139,7 @@ def _load_state_dict(file: PyTorchFile, key: str) -> Checkpoint:
     return Checkpoint(file.path, tensors, key, notes=tuple(notes))
 
 
-def _select(tensors: dict[str, T], key: str, file: Path) -> dict[str, T]:
+def _select[T](tensors: dict[str, T], key: str, file: Path) -> dict[str, T]:
     """Return the tensors under a dotted key, named relative to it."""
     if not key:
         return tensors

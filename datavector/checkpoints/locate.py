@@ -1,7 +1,5 @@
 """Resolve the path that a user gave to the files of a checkpoint."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection
 from pathlib import Path

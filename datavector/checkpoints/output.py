@@ -1,7 +1,5 @@
 """Write a merged checkpoint in the format that its file name implies."""
 
-from __future__ import annotations
-
 import json
 import tempfile
 from collections.abc import Iterable, Iterator, Mapping

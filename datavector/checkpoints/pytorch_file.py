@@ -5,8 +5,6 @@
 - tar, until 2017: still the format of torchvision's first ImageNet weights.
 """
 
-from __future__ import annotations
-
 import io
 import math
 import os

@@ -1,7 +1,5 @@
 """Find the model's weights in an unpickled training checkpoint, beside optimiser state and hyperparameters."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """A tensor in a checkpoint file, whose data is read on demand."""
 
-from __future__ import annotations
-
 import math
 import os
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Match the tensor names of a checkpoint to those of a network, across wrappers, prefixes and extra keys."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Convert stored tensors to torch tensors. This is the only module of the package that imports torch."""
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 

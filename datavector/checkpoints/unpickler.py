@@ -6,8 +6,6 @@ and every other global becomes an inert `Placeholder`. `torch.load(weights_only=
 the whole file for one `argparse.Namespace` or OmegaConf object beside the weights.
 """
 
-from __future__ import annotations
-
 import pickle
 from collections import OrderedDict
 from collections.abc import Callable, Sequence

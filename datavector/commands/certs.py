@@ -3,8 +3,6 @@
 Tests: tests/integration/test_commands.py, tests/datavector/pki/test_signing_request.py.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 

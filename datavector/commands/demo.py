@@ -1,7 +1,5 @@
 """`datavector demo`: the command line of `datavector.apps.demo`."""
 
-from __future__ import annotations
-
 import signal
 from pathlib import Path
 from typing import Annotated
@@ -74,7 +72,7 @@ def demo(
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # like Ctrl-C, it then stops all child processes
     try:
         run_demo(options, user_images)
-    except (DataVectorError, OSError):
+    except DataVectorError, OSError:
         if any(output.glob("*")):
             typer.echo(f"The demo does not resume: remove {output} before you run it again.", err=True)
         raise

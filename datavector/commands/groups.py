@@ -3,8 +3,6 @@
 Tests: tests/integration/test_commands.py, tests/agent/test_settings.py.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal

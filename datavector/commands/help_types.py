@@ -1,7 +1,5 @@
 """The column of types in `--help`."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

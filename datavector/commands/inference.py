@@ -1,7 +1,5 @@
 """The commands that use a release: `verify`, `predict`, `release export` and `results`."""
 
-from __future__ import annotations
-
 import json
 import sys
 from functools import partial

@@ -3,8 +3,6 @@
 Commands import their dependencies when they run, so that `--help` and `predict` start quickly.
 """
 
-from __future__ import annotations
-
 import atexit
 import errno
 import gc

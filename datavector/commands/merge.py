@@ -1,7 +1,5 @@
 """Output of `datavector merge`: the merge itself, the list of methods, and the cosine similarities of vectors."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Turns a failed import into advice on which extra of `datavector` to install."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 

@@ -3,8 +3,6 @@
 Tests: tests/datavector/base_creation/test_task_option.py, tests/datavector/merge/test_checkpoints.py.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 

@@ -1,7 +1,5 @@
 """The options with which the coordinator sets the training recipe, in `base create`, `base upgrade` and `simulate`."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Annotated
 
 import typer

@@ -1,7 +1,5 @@
 """`datavector serve`: the command line of the inference server and its DICOM listener."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """`datavector simulate`: the command line of `datavector.simulate`."""
 
-from __future__ import annotations
-
 import shlex
 from pathlib import Path
 from typing import Annotated, Any

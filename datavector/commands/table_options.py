@@ -1,7 +1,5 @@
 """The options that say how to read a manifest, for the commands that can run without an agent's settings."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 import typer

@@ -3,8 +3,6 @@
 Tests: tests/datavector/apps/serving/test_cases.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple

@@ -3,8 +3,6 @@
 Tests: tests/datavector/data/test_decoded_cache.py, tests/agent/data/test_splits.py.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from dataclasses import dataclass, field, replace

@@ -16,8 +16,6 @@ colours. A window is the range of values that is mapped to black..white. A DICOM
 is its own display window; its modality lookup table (LUT) converts stored values to physical units.
 """
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
@@ -354,7 +352,7 @@ def _translate_errors(path: Path) -> Iterator[None]:
     """Turn a decoder's exception into UnreadableData, whose `problem` text quotes no file name or DICOM header."""
     try:
         yield
-    except (MemoryError, DataVectorError):
+    except MemoryError, DataVectorError:
         raise
     except IsADirectoryError as error:
         raise file_error(

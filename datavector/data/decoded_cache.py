@@ -6,8 +6,6 @@ An excluded image's row is zeroed at once, and the gap is closed in place at the
 The files are readable only by their owner, hold no file names, and may be deleted at any time.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

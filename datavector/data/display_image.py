@@ -1,7 +1,5 @@
 """Load an image to show it to a person."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import NamedTuple
 

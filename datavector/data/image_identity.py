@@ -8,8 +8,6 @@
 The agent's roster, its training history and the cache of decoded images all go by the resulting `ImageRecord.ids`.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import time
@@ -95,7 +93,7 @@ class KnownFiles:
         """Read what an earlier `identify` has saved. Without it, all files are read again."""
         try:
             record = _Record.model_validate_json(path.read_bytes())
-        except (OSError, ValidationError):
+        except OSError, ValidationError:
             record = _Record()
         if record.format == "datavector-files/1":
             digests = {key: (stamp, file._replace(orientation=None)) for key, (stamp, file) in record.digests.items()}

@@ -3,8 +3,6 @@
 Tests: tests/datavector/data/index/test_manifest.py, tests/datavector/data/checks/test_pixels.py.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

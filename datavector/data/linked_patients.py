@@ -6,8 +6,6 @@ keeps linked patients together. Any other split loses its test patients who are 
 The records must be identified. Tests: tests/datavector/data/test_linked_patients.py, tests/agent/data/test_splits.py.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence, Set
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Tensors that stay on disk, and so may be larger than the machine's memory."""
 
-from __future__ import annotations
-
 import math
 import mmap
 import tempfile

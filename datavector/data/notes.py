@@ -1,7 +1,5 @@
 """Notes with a second version that names nobody, such as those on the files that a prediction leaves out."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Self

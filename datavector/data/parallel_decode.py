@@ -3,8 +3,6 @@
 Tests: tests/datavector/data/test_decoded_cache.py.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """`predictions.csv`: every model's probabilities for each evaluated image or case. It is patient data."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 

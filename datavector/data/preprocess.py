@@ -10,8 +10,6 @@ that send tensors. The port does not round, and it always gets a JPEG at its ful
 Tests: tests/datavector/data/test_decoded_cache.py, tests/datavector/apps/pacs/test_one_score.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 

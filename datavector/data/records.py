@@ -1,7 +1,5 @@
 """The dataset index: one record per image or case, with its labels, patient and split; and the split assignment."""
 
-from __future__ import annotations
-
 import hashlib
 import math
 import os

@@ -7,8 +7,6 @@ Every route to a prediction reports these, and so does `datavector check`. Train
 Tests: tests/datavector/apps/pacs/test_every_route.py, tests/datavector/data/io/test_dicom.py.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence, Set

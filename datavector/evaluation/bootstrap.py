@@ -1,7 +1,5 @@
 """Accuracy, balanced accuracy and AUROC, with bootstrap confidence intervals over patients."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -113,7 +111,9 @@ def bootstrap(
     is_small = patient_counts[-1] < min_patients
     areas[is_small] = np.nan
     recalls[is_small | ((~is_small).sum(axis=1, keepdims=True) < 2)] = np.nan
-    return reduce(Bootstrap.join, map(Bootstrap.from_scores, METRICS, (accuracies, recalls, areas), patient_counts))
+    return reduce(
+        Bootstrap.join, map(Bootstrap.from_scores, METRICS, (accuracies, recalls, areas), patient_counts, strict=True)
+    )
 
 
 def _count_patients(labels: Labels, patients: Sequence[str], num_logits: int) -> tuple[Array, Array, Array]:
@@ -151,7 +151,7 @@ def _unseen_variance(metric: str, scores: Array, patient_counts: Array) -> tuple
         areas = (patient_counts * scores + 2) / (patient_counts + 4)
         variances *= 4 * areas * (1 - areas) / 3
         widens_difference = is_scored & (patient_counts < MIN_PATIENTS_FOR_PLAIN_INTERVAL)
-    variances /= max(is_scored.sum(), 1) ** 2
+    variances /= max(int(is_scored.sum()), 1) ** 2
     variance = float(variances[is_scored].sum())
     if metric == AUROC_WITHIN:
         return WITHIN_SHARE * variance, WITHIN_PAIRED_SHARE * variance
@@ -238,4 +238,4 @@ def ratio(numerator: Array, denominator: Array) -> Array:
 
 def _mean_score(scores: Array) -> Array:
     """Average the defined scores of all tasks: from shape (tasks, scores, weightings) to (weightings,)."""
-    return ratio(np.nansum(scores, axis=(0, 1)), (~np.isnan(scores)).sum(axis=(0, 1)))
+    return ratio(np.nansum(scores, axis=(0, 1)), (~np.isnan(scores)).sum(axis=(0, 1), dtype=np.float64))

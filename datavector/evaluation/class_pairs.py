@@ -1,7 +1,5 @@
 """The pairs of classes that no hospital has together, and that the AUROC within hospitals therefore never ranks."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

@@ -4,8 +4,6 @@
 patients.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 
@@ -107,11 +105,11 @@ def accuracy_margins(confusion: WeightedConfusion) -> tuple[float, float]:
     contained the true value.
     """
     support = confusion.sum(axis=1)
-    correct = np.diag(confusion)
+    correct = np.diag(confusion).astype(np.float64)
     present = support > 0
     variances = _variance(correct[present], support[present])
     balanced_std = math.sqrt(variances.sum()) / max(int(present.sum()), 1)
-    return proportion_margin(correct.sum(), support.sum()), 1.96 * balanced_std
+    return proportion_margin(correct.sum(), float(support.sum())), 1.96 * balanced_std
 
 
 def proportion_margin(correct: float, images: float) -> float:

@@ -4,8 +4,6 @@ They may also be true: a model can fail at one hospital. So they are shown and c
 calibration. `python -m bench.safeguards.result_screening` measures both error rates.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import replace

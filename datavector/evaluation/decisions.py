@@ -1,7 +1,5 @@
 """The rule by which a served model decides on a class, and the counts of its decisions in an evaluation."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import Literal, NamedTuple

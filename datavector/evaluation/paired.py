@@ -1,7 +1,5 @@
 """Errors and AUROC of several models on the same patients, and their paired differences with 95% intervals."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
@@ -98,8 +96,8 @@ class PairedTest:
         """Return how many positives and negatives each shared class lacks for an AUROC; (0, 0) if it has one."""
         return {
             self.classes[index]: (
-                max(MIN_AUROC_PATIENTS - positives.sum(), 0),
-                max(MIN_AUROC_PATIENTS - negatives.sum(), 0),
+                max(MIN_AUROC_PATIENTS - int(positives.sum()), 0),
+                max(MIN_AUROC_PATIENTS - int(negatives.sum()), 0),
             )
             for index, negatives, positives in self._sides()
             if self.is_shared[index]
@@ -111,7 +109,7 @@ class PairedTest:
         A patient counts as the fraction of their samples that are out of distribution.
         """
         shares = self._entries.mean(is_ood[:, None].astype(float))[:, 0]
-        return {self.classes[index]: (shares[side].sum(), side.sum()) for index, _, side in self._sides()}
+        return {self.classes[index]: (shares[side].sum(), int(side.sum())) for index, _, side in self._sides()}
 
     def gain(self, logits: ArrayLike, baseline: ArrayLike) -> PairedGain:
         return PairedGain(self._accuracy_gain(logits, baseline), self._auroc_gain(logits, baseline))

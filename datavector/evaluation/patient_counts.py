@@ -7,8 +7,6 @@ For privacy, classes with few patients are *suppressed*: they are not reported s
 `RareClassCounts`, which the report calls "another diagnosis".
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace

@@ -3,8 +3,6 @@
 An image without an ID is split and counted alone. Other images of its patient may then be in the training split.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from enum import StrEnum
 

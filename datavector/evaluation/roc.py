@@ -6,8 +6,6 @@ Counts may be fractional, because the counts of a very large hospital are scaled
 All intervals are 95% intervals.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -204,8 +202,8 @@ def at_threshold(negatives: ScoreHistograms, positives: ScoreHistograms, thresho
     true_negatives = negatives.sum() - count_at_or_above(negatives, threshold)
     return Point(
         float(threshold),
-        wilson_estimate(count_at_or_above(positives, threshold), positives.sum()),
-        wilson_estimate(float(true_negatives), negatives.sum()),
+        wilson_estimate(count_at_or_above(positives, threshold), float(positives.sum())),
+        wilson_estimate(float(true_negatives), float(negatives.sum())),
     )
 
 

@@ -9,8 +9,6 @@ and on average their variance, so AUROCs, thresholds and their intervals hardly 
 AUROC. It is not differential privacy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 

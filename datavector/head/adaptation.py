@@ -7,8 +7,6 @@ logit against the mean of the others.
 Tests: tests/datavector/head/test_adaptation.py.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 

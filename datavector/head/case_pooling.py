@@ -10,8 +10,6 @@ finding: the logit of its positive class minus that of its negative class.
 The images of all cases are stored consecutively, and a `CaseSizes` gives the number of images in each case.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

@@ -3,8 +3,6 @@
 Tests: tests/datavector/head/test_linear.py, tests/datavector/head/test_ridge.py.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 import numpy as np

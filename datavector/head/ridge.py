@@ -15,8 +15,6 @@ The bias is −W μ, so all classes are equally likely at μ.
 Tests: tests/datavector/head/test_ridge.py.
 """
 
-from __future__ import annotations
-
 import numpy as np
 from numpy.typing import NDArray
 

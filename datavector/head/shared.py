@@ -6,8 +6,6 @@ overconfident head, fine-tuning degrades the backbone's features.
 Tests: tests/datavector/head/test_shared.py.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from datavector.artifacts.safetensors_io import FLOAT, FloatArray

@@ -1,7 +1,5 @@
 """Heat maps by occlusion sensitivity: which regions of an image a class's score depends on (arXiv 1311.2901)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import product
 from pathlib import Path

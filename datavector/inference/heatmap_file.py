@@ -1,7 +1,5 @@
 """The files of `predict --heatmaps`: their names and captions."""
 
-from __future__ import annotations
-
 import os
 import re
 from itertools import chain, count

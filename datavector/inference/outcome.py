@@ -1,7 +1,5 @@
 """What monitoring counts of a result: no probabilities, and nothing about the patient."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from statistics import median
 from typing import Literal, NamedTuple, get_args

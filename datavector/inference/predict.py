@@ -6,15 +6,13 @@ DICOM files.
 `datavector.inference.prediction_types` explains the keys of a prediction.
 """
 
-from __future__ import annotations
-
 import hashlib
 import io
 import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import numpy as np
 import onnxruntime
@@ -70,7 +68,6 @@ from datavector.release.lineage import (
 from datavector.release.signature import Trust, read_signature
 
 Thresholds = Mapping[str, Mapping[str, float]]
-Value = TypeVar("Value")
 
 
 class Batch(NamedTuple):
@@ -193,7 +190,7 @@ class Model:
             return multilabel_classes(self.labels, max_images=self.max_images)
         return Classes(self.labels, max_images=self.max_images)
 
-    def by_class(self, values: Mapping[str, Value]) -> dict[str, Value | None] | None:
+    def by_class[Value](self, values: Mapping[str, Value]) -> dict[str, Value | None] | None:
         """Expand per-class values to all labels, with None for missing ones; None if there are no values at all."""
         return {label: values.get(label) for label in self.labels} if values else None
 

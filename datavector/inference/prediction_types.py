@@ -1,7 +1,5 @@
 """A model's prediction, from which `results` makes the result for clients."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NotRequired, TypedDict, final
 

@@ -5,8 +5,6 @@ prevalence, its output can be adjusted to the local population. Each adjusted pr
 so they are used only if a person names their file.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -110,7 +108,7 @@ class Prevalence:
             The square roots of the counts, shape (classes,), or (images, classes) with `leave_out`. Using the counts
             themselves gave no better accuracy, was overconfident, and almost never predicted a rare class.
         """
-        counts = np.array([self.patients[label] for label in classes], dtype=np.float64)
+        counts: NDArray[np.float64] = np.array([self.patients[label] for label in classes], dtype=np.float64)
         if leave_out is not None:
             images, truth = known_labels(leave_out)
             counts = np.tile(counts, (len(leave_out), 1))

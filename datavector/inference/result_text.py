@@ -1,7 +1,5 @@
 """A result in words, for `predict --format table`, the prediction page and the PACS page."""
 
-from __future__ import annotations
-
 from itertools import count
 from typing import NamedTuple
 
@@ -134,7 +132,7 @@ def format_result(result: ClassificationResult, model: Model) -> str:
         lines.append(model.warning)
         rows = class_table(result)
         widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-        lines += ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
+        lines += ["  ".join(map(str.ljust, row, widths, strict=True)).rstrip() for row in rows]
         lines.append(NO_RISK)
     if result["status"] != "failed":
         lines += result.get("skipped", ())

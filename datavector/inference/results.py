@@ -1,7 +1,5 @@
 """Turn a model's prediction into a result with explicit decisions."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from datavector.evaluation.decisions import decide

@@ -1,7 +1,5 @@
 """`datavector release export`: a release as one plain ONNX file with its thresholds, or as a model for Triton."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

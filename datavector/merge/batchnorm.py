@@ -4,8 +4,6 @@ Recomputing them on the merged model's activations (REPAIR, arXiv 2211.08403) wo
 vectors have no such statistics: hospitals train with frozen ones.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 
 import numpy as np

@@ -8,8 +8,6 @@ The same functions also accept the files of a federation: the folder of a base m
 vectors.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import threading

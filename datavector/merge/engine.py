@@ -10,8 +10,6 @@ Floating-point addition is not associative. Vectors are therefore added in the o
 vectors always gives the same bytes, in whatever order it is passed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace

@@ -9,8 +9,6 @@ is their root mean square, in units of the recipe's learning rate. One AdamW ste
 Tests: tests/datavector/merge/test_outliers.py.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace

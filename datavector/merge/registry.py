@@ -1,14 +1,12 @@
 """Registry of merge methods. A method is a function decorated with `@method(name)`."""
 
-from __future__ import annotations
-
 import difflib
 import inspect
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
-from typing import Annotated, Any, TypeVar, get_type_hints
+from typing import Annotated, Any, get_type_hints
 
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.errors import ConfigError
@@ -17,7 +15,6 @@ from datavector.merge.vector_set import DoubleArray, VectorSet
 MergeFunction = Callable[[Any], FloatArray | DoubleArray]
 """Maps a `Block` or a `WholeTensor` to the merged delta, which is added to the weights."""
 
-FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
 
 NO_EXPOSURE = ""
 """The `exposure` of a method that only transforms the vectors' sum, so that a cohort hides each vector."""
@@ -101,7 +98,7 @@ class ConfiguredMethod:
 _METHODS: dict[str, Method] = {}
 
 
-def method(
+def method[FunctionT: Callable[..., Any]](
     name: str,
     *,
     prepare: Callable[..., Any] | None = None,

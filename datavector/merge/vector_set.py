@@ -6,8 +6,6 @@ adds only to a Gram matrix's diagonal, from which its expected energy is subtrac
 Tests: tests/datavector/merge/test_methods.py, tests/datavector/merge/test_engine.py.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

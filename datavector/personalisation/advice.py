@@ -4,8 +4,6 @@
 revocation or a rejection stops a server. The rest is advice.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 

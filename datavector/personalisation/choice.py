@@ -1,7 +1,5 @@
 """All that a personalised model chooses on the hospital's test split: its scores, its detector and its thresholds."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
@@ -174,7 +172,7 @@ def mean_logits(test: HeldOut) -> FloatArray:
     mean = (release + test.own_logits) / 2
     if not test.classes.is_multilabel:
         before, after = (np.logaddexp.reduce(logits[:, test.is_averaged], axis=1) for logits in (release, mean))
-        mean += (before - after)[:, None]
+        mean += np.expand_dims(before - after, axis=1)
     return np.where(test.is_averaged, mean, release)
 
 

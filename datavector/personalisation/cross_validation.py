@@ -1,7 +1,5 @@
 """Evaluates a personalised model on the test split that it is chosen on: each patient by the others' thresholds."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -98,7 +96,7 @@ def split_into_folds(test: HeldOut) -> Iterator[Mask]:
     """Deal the patients to FOLDS folds, in the order of their labels, so that each fold has its share of each class."""
     order = np.lexsort(test.labels.reshape(len(test.labels), -1).T)
     folds = np.empty_like(order)
-    folds[order] = number_patients([test.patients[sample] for sample in order]) % FOLDS
+    folds[order] = number_patients([test.patients[sample] for sample in order.tolist()]) % FOLDS
     return (folds == fold for fold in np.unique(folds))
 
 

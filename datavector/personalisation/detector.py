@@ -4,8 +4,6 @@ A release's detector must accept every hospital's scanners, and so lets many for
 the hospital, so it needs neither that margin nor noise. bench/README.md has the error rates.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from enum import StrEnum

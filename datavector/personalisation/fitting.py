@@ -1,7 +1,5 @@
 """Fits a personalised model from a release folder, the hospital's own network and its images."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path

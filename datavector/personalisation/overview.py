@@ -4,8 +4,6 @@ The agent's `evaluation.html`, `datavector evaluate` and a personalised model's 
 `advice` then says which model to serve.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from functools import cached_property

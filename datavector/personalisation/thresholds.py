@@ -1,7 +1,5 @@
 """The thresholds of a class in a personalised model."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import StrEnum
 from typing import NamedTuple

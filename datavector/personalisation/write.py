@@ -1,7 +1,5 @@
 """Writes a personalised model as a release folder, with its own card and report. The caller signs it."""
 
-from __future__ import annotations
-
 import hashlib
 import shutil
 from dataclasses import asdict

@@ -6,8 +6,6 @@ the trust domain. The roles are hospital, reader, aggregator, and releases (the 
 Tests: tests/datavector/pki/test_certificate.py, tests/datavector/pki/test_server_names.py.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from collections.abc import Sequence

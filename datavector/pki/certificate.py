@@ -12,8 +12,6 @@ A certificate's identity is a SPIFFE ID: the only URI among its subject alternat
 SPIFFE IDs are described at https://github.com/spiffe/spiffe/blob/main/standards/SPIFFE-ID.md.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import ssl
@@ -289,7 +287,7 @@ def san_uris(certificate: x509.Certificate) -> list[str]:
     """Return the URIs among the subject alternative names; empty if the extension is missing or malformed."""
     try:
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    except (x509.ExtensionNotFound, ValueError):
+    except x509.ExtensionNotFound, ValueError:
         return []
     return names.get_values_for_type(x509.UniformResourceIdentifier)
 
@@ -297,7 +295,7 @@ def san_uris(certificate: x509.Certificate) -> list[str]:
 def _is_directly_issued_by(leaf: x509.Certificate, authority: x509.Certificate) -> bool:
     try:
         leaf.verify_directly_issued_by(authority)
-    except (ValueError, TypeError, InvalidSignature):
+    except ValueError, TypeError, InvalidSignature:
         return False
     return True
 

@@ -1,7 +1,5 @@
 """Certificate path validation: whether a certificate chains up to a CA."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import datetime
 

@@ -1,7 +1,5 @@
 """The Helm values that the aggregator's team sends to a hospital together with its certificate."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Sequence

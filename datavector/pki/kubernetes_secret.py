@@ -1,7 +1,5 @@
 """Rendering of certificates as Kubernetes TLS Secrets, in cert-manager's layout."""
 
-from __future__ import annotations
-
 import json
 from base64 import b64encode
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Hot reloading of renewed certificate files, such as those of a mounted Kubernetes Secret."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Callable

@@ -8,8 +8,6 @@ Each part is one serialised message. Whoever carries the file can neither read n
     signature    over the SHA-256 of everything above
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import time

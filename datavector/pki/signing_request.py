@@ -4,8 +4,6 @@ At the hospital, `create_request(folder, "north")` writes north.key and north.cs
 `load_requested_key(folder / "north.csr")` returns the public key to certify.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from cryptography import x509

@@ -3,8 +3,6 @@
 The aggregator's operator writes them in a policy, and each hospital in its `about.toml`.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 

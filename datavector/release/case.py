@@ -1,7 +1,5 @@
 """Load a case as `datavector predict` does, for clients that run the model themselves."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from pathlib import Path
 

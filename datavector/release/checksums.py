@@ -3,8 +3,6 @@
 Tests: tests/datavector/release/test_verify.py, tests/datavector/release/test_signature.py.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Callable, Mapping

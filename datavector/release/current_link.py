@@ -1,7 +1,5 @@
 """A watched folder, like an agent's `personalised`, has a link to its release. Commands take either of the two."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from datavector.errors import ReleaseError

@@ -3,8 +3,6 @@
 A stored release is signed, so it is upgraded in memory. `datavector.release.graph.load` does the same for its graph.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Helpers for presenting `release.json`, shared by the report, the model card and the commands."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from datavector.release.schema import Evaluation, Metrics, ReleaseInfo

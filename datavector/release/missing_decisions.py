@@ -1,7 +1,5 @@
 """Why a model gives only probabilities. A decision needs an out-of-distribution detector, and thresholds."""
 
-from __future__ import annotations
-
 from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModelFolder
 from datavector.release.lineage import thresholds
 from datavector.release.schema import OodTest, ReleaseInfo

@@ -1,7 +1,5 @@
 """What clients know of a hospital's personalised model. `datavector.personalisation` builds it."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from math import log

@@ -5,8 +5,6 @@ The keys are a released format, which `datavector.release.schema` describes.
 *Capping* scales a large hospital's counts down, so that it cannot outweigh all others (see `capped_total`).
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from typing import cast

@@ -4,8 +4,6 @@ A rejection is the file `rejected/VERSION.json` in the agent's folder `personali
 functions. Only the agent writes and removes it. It also covers the personalised models of that release.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 
@@ -21,7 +19,7 @@ def read_rejection(folder: Path, version: str) -> str:
     path = _path(folder, version)
     try:
         return str(json.loads(path.read_bytes())["reason"])
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return ""
     except (OSError, ValueError, KeyError, TypeError) as error:
         return f"{path} cannot be read ({error})"

@@ -8,8 +8,6 @@ The key "site" is the reference set, and "rest" pools the patients of suppressed
 Tests: tests/datavector/release/test_write.py, tests/datavector/release/pages/test_report.py.
 """
 
-from __future__ import annotations
-
 from typing import Any, NotRequired, TypedDict
 
 from datavector.utils.released_keys import ReleasedKeys

@@ -7,8 +7,6 @@ other files, each with its SHA-256.
 A personalised model is signed by its hospital's agent instead. No CA vouches for that key, so a client must pin it.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from base64 import b64decode, b64encode

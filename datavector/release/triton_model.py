@@ -1,7 +1,5 @@
 """Declares a release's out-of-distribution (OOD) score to Triton, and copies a release into its model repository."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -4,8 +4,6 @@
 at export.
 """
 
-from __future__ import annotations
-
 import html
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass

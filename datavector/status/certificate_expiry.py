@@ -3,8 +3,6 @@
 The receiver records the dates. Readers compare them with their own clock, so a warning needs no running aggregator.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -36,7 +34,7 @@ class CertificateExpiry:
         try:
             content = json.loads((store / EXPIRY_FILE).read_bytes())
             return cls({name: datetime.strptime(date, "%Y-%m-%dT%H:%M:%S%z") for name, date in content.items()})
-        except (OSError, ValueError, TypeError, AttributeError):
+        except OSError, ValueError, TypeError, AttributeError:
             return cls()
 
     def write(self, store: Path) -> None:

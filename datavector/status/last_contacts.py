@@ -1,7 +1,5 @@
 """The folder `seen` of a store: an empty file for each hospital, whose modification time is its last call."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

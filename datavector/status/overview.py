@@ -9,8 +9,6 @@ keys until the aggregator starts and rewrites it.
 Tests: tests/aggregator/control/status/test_overview.py, tests/datavector/apps/serving/test_web_ui.py.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Collection, Mapping, Sequence
@@ -238,7 +236,7 @@ def read_overview(source: Path) -> Overview:
         return Overview(missing=FORBIDDEN_MESSAGE)
     except OSError:
         return Overview(missing=NO_OVERVIEW_MESSAGE)
-    except (ValueError, TypeError, KeyError, AttributeError):
+    except ValueError, TypeError, KeyError, AttributeError:
         return Overview(missing=UNREADABLE_MESSAGE)
 
 

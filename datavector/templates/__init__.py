@@ -4,8 +4,6 @@ Each report's template lives beside the module that renders it, extends `frame.h
 macros of `parts.html`. HTML templates are autoescaped. Markdown templates escape user text with the `escaped` filter.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from base64 import b64encode

@@ -1,7 +1,5 @@
 """Reproducible data augmentation, applied to a whole batch at once on the training device."""
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Sequence

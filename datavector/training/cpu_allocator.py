@@ -1,7 +1,5 @@
 """Keeps glibc from returning a training step's memory to the system, only to fault it in again in the next step."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import platform

@@ -1,7 +1,5 @@
 """A warning before work that takes hours on a CPU. Costs are in forward passes of one image."""
 
-from __future__ import annotations
-
 import logging
 import timeit
 from functools import cache

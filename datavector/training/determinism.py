@@ -1,7 +1,5 @@
 """Reproducible kernels and random numbers, without a lasting change to the caller's process-wide torch settings."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any

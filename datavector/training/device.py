@@ -3,8 +3,6 @@
 Any accelerator is called a GPU here. Only NVIDIA's and AMD's, which torch both calls "cuda", train several at a time.
 """
 
-from __future__ import annotations
-
 import gc
 import logging
 import os

@@ -1,7 +1,5 @@
 """Estimates of the disk space that training needs."""
 
-from __future__ import annotations
-
 from datavector.artifacts.base_model import BaseModelFolder
 
 # Files in a run's folder.

@@ -8,8 +8,6 @@ parent is killed.
 Tests: tests/datavector/training/test_train.py, tests/gpu/test_commands.py.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

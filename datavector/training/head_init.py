@@ -7,8 +7,6 @@ features, and then trained (LP-FT, arXiv 2202.10054).
 Tests: tests/datavector/training/test_head_init.py.
 """
 
-from __future__ import annotations
-
 import threading
 from dataclasses import dataclass, replace
 from itertools import compress
@@ -103,7 +101,8 @@ def with_fitted_head(
     head = fit_own_head(base, base.start or base.path / BASE_WEIGHTS_FILE, images, settings)
     counts = count_labels(_trained_labels(base, images), len(base.classes))
     is_fitted = has_competing_classes(counts, base.classes.softmax_size)
-    scaled = {name: (np.where(is_fitted, INITIAL_HEAD_SCALE, 1) * rows.T).T for name, rows in head.items()}
+    scales = np.where(is_fitted, INITIAL_HEAD_SCALE, 1)
+    scaled = {name: (scales * rows.T).T.astype(np.float32) for name, rows in head.items()}
     layout = base.trainable_layout
     with base.open_start_weights() as start:
         tensors = (scaled[name] if name in scaled else start.read(name) for name in layout.by_name)

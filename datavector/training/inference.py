@@ -1,11 +1,8 @@
 """Batched inference."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass
-from typing import TypeVar
 
 import torch
 from torch import nn
@@ -21,15 +18,13 @@ from datavector.training.determinism import deterministic_kernels
 from datavector.training.device import CPU, move_model, translate_device_errors
 from datavector.training.precision import autocast
 
-Output = TypeVar("Output")
-
 
 def inference_batch_size(device: torch.device) -> int:
     """Return the number of images per forward pass. On CPUs, 16 is twice as fast as 64."""
     return 16 if device.type == "cpu" else 64
 
 
-def forward_in_batches(
+def forward_in_batches[Output](
     forward: Callable[[torch.Tensor], Output], images: torch.Tensor, batch_size: int
 ) -> Iterator[Output]:
     """Yield `forward` of each batch. Batches that exceed the GPU's memory are halved, down to a single image."""

@@ -1,7 +1,5 @@
 """Batch order, learning-rate schedule, and parameter groups with layer-wise learning-rate decay."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import NamedTuple

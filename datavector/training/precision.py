@@ -3,8 +3,6 @@
 Evaluation results, which enter signed reports, use none of these: they are computed in float32, as releases are served.
 """
 
-from __future__ import annotations
-
 import torch
 
 from datavector.artifacts.base_model import BaseModelFolder

@@ -1,7 +1,5 @@
 """Fine-tuning hyperparameters. The agent's settings extend them, so this module must not import torch."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from pydantic import Field

@@ -5,8 +5,6 @@ result; the epochs are in `trainer.fit`. Next, a hospital subtracts the start we
 `datavector.artifacts.vector`.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import threading

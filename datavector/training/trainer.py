@@ -10,8 +10,6 @@ A sample is one image or one case. The images of a case are stored consecutively
 Tests: tests/datavector/training/test_train.py, tests/datavector/training/test_full_fine_tuning.py.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import math
@@ -616,7 +614,7 @@ def _load_checkpoint(run: TrainingRun, checkpoint_key: str) -> dict[str, Any] | 
             run.base.open_weights(run.folder / BEST_WEIGHTS_FILE).close()
     except FileNotFoundError:
         return None
-    except (OSError, MemoryError):
+    except OSError, MemoryError:
         raise
     except Exception as error:  # Unpickling corrupt data can raise almost any exception.
         if is_out_of_host_memory(error):

@@ -3,8 +3,6 @@
 `python -m` puts the working directory on `sys.path`, so a `random.py` there would replace the standard module.
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

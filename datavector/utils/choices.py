@@ -1,7 +1,5 @@
 """The choices that users type for a base model, and the words under which `base.json` stores them."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 PixelTypeChoice = Literal["rgb", "gray", "raw"]

@@ -1,7 +1,5 @@
 """The clock of the agent's and the aggregator's timing rules. A simulation replaces it, with `use_clock`."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

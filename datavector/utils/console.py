@@ -1,7 +1,5 @@
 """Command output and progress: live displays on a terminal, periodic lines when redirected to a log."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence

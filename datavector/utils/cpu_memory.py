@@ -1,25 +1,19 @@
 """CPU and memory available to this process, respecting cgroup limits, and a thread pool of matching size."""
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar
 
 CGROUP_ROOT = Path("/sys/fs/cgroup")
 MAX_THREADS = 4  # in the pool of `thread_map`
 
-Item = TypeVar("Item")
-Result = TypeVar("Result")
-
 
 def available_cores() -> int:
     """Return the number of cores in the CPU affinity mask, or the cgroup CPU quota, rounded up, if that is lower."""
-    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    cores = os.process_cpu_count() or 1
     try:
         membership = Path("/proc/self/cgroup").read_text(encoding="utf-8")
     except OSError:  # not Linux
@@ -90,7 +84,7 @@ def _read_cpu_quota(group: Path, *, is_v1: bool) -> tuple[int, int]:
     return int(quota), int(period)
 
 
-def thread_map(function: Callable[[Item], Result], items: Iterable[Item]) -> Iterator[Result]:
+def thread_map[Item, Result](function: Callable[[Item], Result], items: Iterable[Item]) -> Iterator[Result]:
     """Apply `function` in a thread pool and yield results in order. An error or early exit cancels pending items.
 
     This only uses several cores if `function` releases the GIL, as numpy does.

@@ -1,7 +1,5 @@
 """CSV files that people open in a spreadsheet."""
 
-from __future__ import annotations
-
 import codecs
 import csv
 import io

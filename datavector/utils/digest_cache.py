@@ -1,7 +1,5 @@
 """The digests of large files that a long-running process needs again and again, such as a release's model."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from functools import lru_cache
 from pathlib import Path

@@ -3,15 +3,12 @@
 A store or a state folder holds a ballast file, which is deleted when such a write runs out of space.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os
 import shutil
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 from datavector.errors import DiskFull
 from datavector.utils.fs import atomic_write, translate_disk_full
@@ -20,8 +17,6 @@ logger = logging.getLogger(__name__)
 
 RESERVE_FILE = "reserve"
 RESERVE_BYTES = 1 << 20
-
-Result = TypeVar("Result")
 
 
 def ensure_reserve(folder: Path, size: int = RESERVE_BYTES) -> None:
@@ -38,7 +33,7 @@ def release_reserve_if_full(folder: Path) -> None:
         (folder / RESERVE_FILE).unlink(missing_ok=True)
 
 
-def with_reserve(folder: Path, write: Callable[[], Result]) -> Result:
+def with_reserve[Result](folder: Path, write: Callable[[], Result]) -> Result:
     """Call `write` and return its result. If the disk is full, delete the ballast file and retry once."""
     try:
         with translate_disk_full(folder):

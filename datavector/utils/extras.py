@@ -1,7 +1,5 @@
 """Advice on installing DataVector's optional dependencies (extras)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -1,7 +1,5 @@
 """The font of text in images: matplotlib's DejaVu Sans if that is installed, or else Pillow's, which has no accents."""
 
-from __future__ import annotations
-
 from functools import cache
 from importlib.util import find_spec
 from pathlib import Path

@@ -1,7 +1,5 @@
 """File system helpers: crash-safe atomic writes, folder ownership markers, locks, digests and JSON."""
 
-from __future__ import annotations
-
 import codecs
 import errno
 import fcntl

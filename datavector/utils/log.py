@@ -6,8 +6,6 @@ Modules log through `logging.getLogger(__name__)`. The settings `log_format` and
 The JSON keys are those of kopf, the Kubernetes operator framework, so that all lines of a log look alike.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import re

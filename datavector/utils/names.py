@@ -4,8 +4,6 @@ File names often contain patient names, so messages show a short hash instead. L
 hospital has one folder per patient.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

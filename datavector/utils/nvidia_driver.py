@@ -1,7 +1,5 @@
 """Asks NVIDIA's driver for a GPU, so that a framework that finds none can say whether one goes unused."""
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import os

@@ -1,7 +1,5 @@
 """The limit on a process's open files, which connections and memory-mapped files count against."""
 
-from __future__ import annotations
-
 import resource
 from contextlib import suppress
 

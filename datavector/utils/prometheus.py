@@ -1,7 +1,5 @@
 """The Prometheus metrics endpoint, and the one metric that agent and aggregator share."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable, Iterable
 from wsgiref.types import StartResponse, WSGIEnvironment

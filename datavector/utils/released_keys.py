@@ -1,7 +1,5 @@
 """Translate between the JSON keys of a released format and the names that the code uses."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

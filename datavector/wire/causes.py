@@ -1,7 +1,5 @@
 """The fixed causes that an agent gives for declined or failed work. An error's message can name a patient's file."""
 
-from __future__ import annotations
-
 import re
 from enum import StrEnum
 

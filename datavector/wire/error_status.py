@@ -4,8 +4,6 @@ The status code and `details` (message and remedy) serve any gRPC client. Three 
 exception class with the same message and remedy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import grpc

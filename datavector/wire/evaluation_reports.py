@@ -15,8 +15,6 @@ The protobuf field names cannot change. They mean:
 - `about`: the hospital's description of its dataset, for the model card.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

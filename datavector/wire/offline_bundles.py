@@ -3,8 +3,6 @@
 The agent and the aggregator both use this module.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """The aggregator's reply to an agent's poll (`PollResponse`), with the protocol's names translated."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 

@@ -5,8 +5,6 @@ Protobuf would copy each chunk four more times, which adds about 10% to an uploa
 An upload streams a vector as `UploadRequest` messages: one `open`, the chunks, and one `final`.
 """
 
-from __future__ import annotations
-
 from google.protobuf.message import DecodeError
 
 from datavector.errors import ProtocolError

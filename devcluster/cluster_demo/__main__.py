@@ -3,8 +3,6 @@
 The cluster is kind, or with CLUSTER=here a node on this machine.
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import sys

@@ -1,7 +1,5 @@
 """Types the platform guide, so that the demo and the guide have the same steps."""
 
-from __future__ import annotations
-
 import time
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """The background process that owns the demo's local node, provisions its volumes and holds its lock, until SIGTERM."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -1,7 +1,5 @@
 """The two kinds of cluster in which the demo can run."""
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Keeps the cluster of an earlier run, whose node has the images already."""
 
-from __future__ import annotations
-
 import os
 
 from datavector.apps.demo.steps import print_text

@@ -1,7 +1,5 @@
 """The folder in which the guide's commands run: synthetic images, the charts, the programs and a kubeconfig."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

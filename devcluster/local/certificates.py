@@ -1,7 +1,5 @@
 """Certificates for a test control plane: one CA, and an identity for each component."""
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """A Kubernetes control plane on this machine's loopback: etcd, an API server, and the controllers that tests need."""
 
-from __future__ import annotations
-
 import base64
 import json
 import shutil
@@ -187,7 +185,7 @@ class ControlPlane(Cluster):
         try:
             with opener.open(url, timeout=5) as response:
                 return bool(response.status == 200)
-        except (urllib.error.URLError, OSError):
+        except urllib.error.URLError, OSError:
             return False
 
     def _write_kubeconfig(self) -> Path:

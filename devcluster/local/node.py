@@ -4,8 +4,6 @@ Only one can run at a time, because its bridge, nftables table and folder have f
 killed one. No NetworkPolicy controller runs: policies are accepted, but not enforced.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import io

@@ -1,7 +1,5 @@
 """Who may use the local node. Test runs take turns, but none waits for the demo cluster, which stays up for long."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shutil

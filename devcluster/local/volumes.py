@@ -1,7 +1,5 @@
 """A dynamic volume provisioner for the local node: each PersistentVolumeClaim gets a world-writable host folder."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import shutil

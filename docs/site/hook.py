@@ -1,7 +1,5 @@
 """MkDocs hook: add the pages that are outside docs/, and make links written for a Git host work on the site."""
 
-from __future__ import annotations
-
 import posixpath
 import re
 from pathlib import Path

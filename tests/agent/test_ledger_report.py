@@ -1,7 +1,5 @@
 """`datavector agent ledger`: the listing of the audit log, and the details of single entries."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from google.protobuf.json_format import MessageToDict

@@ -1,7 +1,5 @@
 """The agent's polling loop: which releases it evaluates, and how it handles withdrawals and revocations."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import time

@@ -1,7 +1,5 @@
 """Offline bundles on removable media: renamed, copied or truncated files, and full or write-protected media."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

@@ -1,7 +1,5 @@
 """The commands `withdraw` and `rejoin`, and the state folder's lock and cached policy."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """An agent's settings from several sources: tables add up, and unknown names stop only the use of images."""
 
-from __future__ import annotations
-
 import json
 import re
 from itertools import permutations

@@ -1,7 +1,5 @@
 """Fixtures: a store, simulated uploads, and an operator that reconciles its own Kubernetes namespace."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Synthetic images of two classes that differ in colour, and simulated evaluations. Needs no torch."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

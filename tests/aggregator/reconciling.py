@@ -1,7 +1,5 @@
 """Runs the embedded reconciler in tests."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

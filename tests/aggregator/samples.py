@@ -1,7 +1,5 @@
 """Factories for the aggregator's resources. Times are given in seconds since START."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """The merge job: the release that it builds from vectors, its screening, its exit codes and its errors."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """A process that publishes releases signs them, or is told not to."""
 
-from __future__ import annotations
-
 import pytest
 
 from aggregator.settings import AggregatorSettings, OperatorSettings

@@ -1,7 +1,5 @@
 """`python -m bench.datasets`, against small git repositories in the layout of the real sources."""
 
-from __future__ import annotations
-
 import csv
 import gzip
 import io

@@ -7,8 +7,6 @@
 | datavector/errors.py | the list in docs/troubleshooting.md |
 """
 
-from __future__ import annotations
-
 import json
 import re
 import sys

@@ -1,7 +1,5 @@
 """`helm lint --strict` of every chart, each with the values that it needs: `python -m tests.charts.lint`."""
 
-from __future__ import annotations
-
 import sys
 
 from devcluster.programs import NoCluster, find_helm

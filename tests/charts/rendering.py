@@ -1,7 +1,5 @@
 """Sample chart values, and helpers to render charts with helm and inspect the result."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

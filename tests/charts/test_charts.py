@@ -1,7 +1,5 @@
 """The manifests that the charts render from values, and their errors for invalid values."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The helm commands in the manual use charts, values and flags that exist."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -1,7 +1,5 @@
 """The aggregator chart's `helm test` script, run against a real receiver."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The oldest supported Kubernetes accepts the rendered charts, in a namespace that allows only restricted Pods."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The readiness probe of the serving Pods, as the chart renders it, against a real server."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Wrong values of the agent chart are named by helm's notes, the Pod's termination message and preflight checks."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from pathlib import Path

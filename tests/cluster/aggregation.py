@@ -1,7 +1,5 @@
 """Runs the operator in a test's namespace, as a killable process under its own service account."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """Runs a Pod's container as a local process, with local folders for its mounts and a file for its log."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -3,8 +3,6 @@
 A plugin of tests/conftest.py. The programs are installed before the first test, so that no test's time limit counts it.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import socket

@@ -1,7 +1,5 @@
 """The state of a custom resource, done or not, as Helm 4 and Flux see it."""
 
-from __future__ import annotations
-
 from typing import Any, Literal
 
 Result = Literal["Current", "InProgress", "Failed"]

@@ -4,8 +4,6 @@ It supports one container per Pod and never restarts it (restartPolicy Never). I
 limits and read-only mounts are ignored. Only the API server validates a Pod's spec.
 """
 
-from __future__ import annotations
-
 import signal
 import threading
 import time

@@ -1,7 +1,5 @@
 """One API server for all workers of a run: namespaces keep their tests apart."""
 
-from __future__ import annotations
-
 import fcntl
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager

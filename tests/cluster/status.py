@@ -1,7 +1,5 @@
 """The status that a kubelet reports for a Pod with one container."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Records the watch events of a namespace's objects."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from http import HTTPStatus

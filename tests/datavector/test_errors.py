@@ -1,7 +1,5 @@
 """The error hierarchy: messages, remedies and exit codes."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A command with a missing dependency names the pip extra to install."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Multi-label encoding and evaluation: each finding is evaluated as a separate binary classifier."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

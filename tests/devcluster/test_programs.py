@@ -1,7 +1,5 @@
 """Installation of the Kubernetes programs: preconditions, errors and caching."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

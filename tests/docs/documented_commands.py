@@ -1,7 +1,5 @@
 """Find the `datavector` commands in Markdown, parse them with the real CLI, and compare them with the page's extras."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import tomllib

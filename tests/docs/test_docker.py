@@ -1,7 +1,5 @@
 """The manual's Docker commands match the agent's CLI and the settings beside them."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import tomllib

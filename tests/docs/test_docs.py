@@ -1,7 +1,5 @@
 """The documentation matches the program: links, commands, extras, settings, conditions and metrics."""
 
-from __future__ import annotations
-
 import ast
 import re
 import tomllib

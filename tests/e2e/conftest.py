@@ -3,8 +3,6 @@
 The cluster is set up before the first test, outside any test's time limit. Without one, the run fails.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import time

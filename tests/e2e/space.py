@@ -1,7 +1,5 @@
 """A namespace that the documented commands create, with helpers for waiting and for filling volumes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

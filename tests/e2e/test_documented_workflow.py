@@ -4,8 +4,6 @@ Only what needs a node is tested here: images start, charts install, Pods are re
 continues from the state that the previous one left.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

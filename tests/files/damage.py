@@ -1,7 +1,5 @@
 """File corruption as power cuts, full disks and interrupted copies cause it."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Iterator

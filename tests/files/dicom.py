@@ -1,7 +1,5 @@
 """DICOM files for tests, as a scanner writes them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Export each network to ONNX once per test run: an export takes seconds, and a graph holds no weights."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 from pathlib import Path

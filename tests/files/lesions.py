@@ -1,7 +1,5 @@
 """Synthetic skin lesions of several hospitals, drawn as the demo draws them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from datavector.apps.demo.images.synthetic import DEFAULT_SIZE_PIXELS, ImageGroup, generate_groups, hospital_look

@@ -1,7 +1,5 @@
 """The GPU of these tests: the machine's own if it has one, and otherwise an emulated one."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from dataclasses import dataclass

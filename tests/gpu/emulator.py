@@ -12,8 +12,6 @@ Not emulated: cuDNN, NCCL, streams, memory limits, speed, and other threads. The
 torch, and needs its CUDA build on a machine without a GPU.
 """
 
-from __future__ import annotations
-
 import re
 import warnings
 from collections.abc import Iterator

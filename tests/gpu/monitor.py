@@ -1,7 +1,5 @@
 """Observes the operators that run on a GPU, real or emulated, and injects faults into them."""
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 from pathlib import Path

@@ -6,8 +6,6 @@ The first argument is `real`, or a model of tests/gpu/emulator.py with an option
 ends with a line that says where its matrix products ran. The architecture `dinov2_tiny` is available.
 """
 
-from __future__ import annotations
-
 import runpy
 import sys
 from unittest.mock import patch

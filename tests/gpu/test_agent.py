@@ -1,7 +1,5 @@
 """Agents train, evaluate and retrain on a GPU against a real aggregator, also when the GPU is full for a while."""
 
-from __future__ import annotations
-
 import logging
 from dataclasses import dataclass
 

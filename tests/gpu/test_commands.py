@@ -1,7 +1,5 @@
 """Whole commands on a GPU, each in a process of its own."""
 
-from __future__ import annotations
-
 import json
 import re
 

@@ -1,7 +1,5 @@
 """The emulator computes as the CPU does, and refuses what a GPU refuses."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

@@ -1,7 +1,5 @@
 """Every kind of model trains and resumes on a GPU, and training restores the caller's torch settings."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The server behind forking.py: `python fork_server.py SOCKET_DESCRIPTOR CHECKOUT`. CHECKOUT may be empty."""
 
-from __future__ import annotations
-
 import atexit
 import ctypes
 import gc

@@ -3,8 +3,6 @@
 The module, and the agents that it starts, also know the architecture `dinov2_tiny`.
 """
 
-from __future__ import annotations
-
 import runpy
 import subprocess
 import sys

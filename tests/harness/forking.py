@@ -11,8 +11,6 @@ releases. pytest starts them, they import at their first command, and they exit 
 Outside pytest, and on systems other than Linux, `start` starts new interpreters.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json
@@ -91,12 +89,12 @@ class Forked:
         with ExitStack() as child_files:
             files: list[IO[Any] | int] = [0 if stdin is None else stdin, 1 if stdout is None else stdout]
             if stdin == subprocess.PIPE:
-                files[0], self.stdin = map(open, os.pipe(), "rw")
+                files[0], self.stdin = map(open, os.pipe(), "rw", strict=True)
                 child_files.enter_context(files[0])
             if stdin == subprocess.DEVNULL:
                 files[0] = child_files.enter_context(open(os.devnull))  # noqa: PTH123
             if stdout == subprocess.PIPE:
-                self.stdout, files[1] = map(open, os.pipe(), "rw")
+                self.stdout, files[1] = map(open, os.pipe(), "rw", strict=True)
                 child_files.enter_context(files[1])
             files.append(2 if stderr is None else files[1] if stderr == subprocess.STDOUT else stderr)
             descriptors = [file if isinstance(file, int) else file.fileno() for file in files]
@@ -149,7 +147,7 @@ class ForkedJob:
     """A forked merge job, with the subset of `asyncio.subprocess.Process` that the standalone aggregator uses."""
 
     def __init__(self, command: Sequence[str]) -> None:
-        errors, child_errors = map(open, os.pipe(), ("rb", "wb"))
+        errors, child_errors = map(open, os.pipe(), ("rb", "wb"), strict=True)
         with child_errors:
             self._process = popen(command, stdin=subprocess.PIPE, stderr=child_errors)
         self.pid = self._process.pid

@@ -9,8 +9,6 @@ Only the network, training and evaluation (`hospital`), and the job's screening 
         assert consortium.served is None
 """
 
-from __future__ import annotations
-
 import shutil
 import threading
 from collections import Counter, defaultdict

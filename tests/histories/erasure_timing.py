@@ -4,8 +4,6 @@ All hospitals are in `expectedMembers`, and `waitSeconds` is a day above the tim
 at even intervals, and the first asks just after its connection. Another one asks ten days later, or is absent.
 """
 
-from __future__ import annotations
-
 import io
 import sys
 from contextlib import redirect_stdout

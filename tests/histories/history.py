@@ -1,7 +1,5 @@
 """A random history of a consortium, which checks the promises as it goes."""
 
-from __future__ import annotations
-
 import random
 from datetime import datetime, timedelta
 

@@ -4,8 +4,6 @@ Each training adds 1 to a weight of its own, its *axis*. So a model's weights ar
 reads from a file's bytes what is in it, without asking the code under test.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from functools import cache
 from importlib import metadata

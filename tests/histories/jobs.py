@@ -1,7 +1,5 @@
 """Merge jobs that take virtual time. They merge as the real job does, but screen nothing and export no graph."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 from datetime import datetime, timedelta

@@ -1,7 +1,5 @@
 """What a consortium promises, checked on the bytes of its models."""
 
-from __future__ import annotations
-
 from itertools import combinations
 
 import numpy as np

@@ -5,8 +5,6 @@ Trainings take 30, 60, 90 or 120 minutes, and merges no time. Agents start at ev
 connections. "absent" lists one more, which never comes. "joiner" and "withdrawal" happen to a finished model.
 """
 
-from __future__ import annotations
-
 import io
 import logging
 import sys

@@ -1,7 +1,5 @@
 """Follow a guide of the manual as its reader does: save its files, and type its commands."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A small, outdated or mistaken hospital gets a clear message, and does not block the model of the others."""
 
-from __future__ import annotations
-
 import shutil
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Bad input gets one clear message and the right exit code, with no traceback and no data loss."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor

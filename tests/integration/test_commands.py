@@ -1,7 +1,5 @@
 """The command line: help texts, unknown flags, settings, and certificate commands."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The demo from start to report, at test size, on DICOM files with measured values."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -3,8 +3,6 @@
 These three are written by hand. The tests enumerate the fields, so a new one fails them until all three handle it.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """The life cycle of a consortium, command by command: an update's three steps, fetch, withdrawal and rejoining."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Hospitals that annotate different findings train one multi-label model for all of them."""
 
-from __future__ import annotations
-
 import csv
 import json
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """An air-gapped hospital takes part through offline bundles on removable media."""
 
-from __future__ import annotations
-
 import shutil
 
 from aggregator.resources.update import StepName

@@ -1,7 +1,5 @@
 """The manual's settings files are valid."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from pathlib import Path

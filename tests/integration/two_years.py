@@ -4,8 +4,6 @@ After each event, the served model, its reports and the coordinator's page are c
 Only time is compressed: the quiet period, the polls and the agents' daily limits.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import urllib.request

@@ -1,7 +1,5 @@
 """Prometheus' command-line tools, and fixtures re-exported from other test packages."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A real Prometheus scrapes a real aggregator and a real agent, and evaluates the alerts on their metrics."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

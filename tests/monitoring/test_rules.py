@@ -1,7 +1,5 @@
 """The alert rules: valid, based on existing metrics, unit-tested with promtool, and documented."""
 
-from __future__ import annotations
-
 import math
 import re
 import subprocess

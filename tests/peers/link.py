@@ -1,7 +1,5 @@
 """An in-process TCP proxy that simulates an unreliable link: it can cut, refuse, reset, stall and hang up."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import ssl

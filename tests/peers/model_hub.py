@@ -1,7 +1,5 @@
 """A fake Hugging Face Hub on loopback, with one repository."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer

@@ -3,8 +3,6 @@
 The fake responds like Triton 2.51.0 in explicit mode, with the same states, status codes and errors.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -4,8 +4,6 @@
 output is its address.
 """
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """An in-process HTTP proxy that supports only CONNECT, like a hospital's egress proxy."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import threading

@@ -1,7 +1,5 @@
 """Import boundaries: which processes stay free of heavy dependencies."""
 
-from __future__ import annotations
-
 import ast
 import os
 import subprocess

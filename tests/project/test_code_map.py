@@ -1,7 +1,5 @@
 """A newcomer finds the code of each step in docs/development.md, and a module's tests by its path or its header."""
 
-from __future__ import annotations
-
 import ast
 import pkgutil
 import re

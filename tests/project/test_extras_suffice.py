@@ -1,7 +1,5 @@
 """Each command's modules can be imported with nothing but the extra that the manual names for it."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 import subprocess

@@ -1,7 +1,5 @@
 """The extra `gpu` installs the libraries that ONNX Runtime's CUDA provider needs. No GPU is required."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import tomllib

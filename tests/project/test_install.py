@@ -1,7 +1,5 @@
 """images/install.sh: the choice of torch build, and the use of a separate index for torch and torchvision."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """The aggregator and the hospitals of a recording, as processes."""
 
-from __future__ import annotations
-
 import json
 import re
 import sqlite3

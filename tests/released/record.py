@@ -3,8 +3,6 @@
 The commit's own code writes everything, with its default recipe. This runs under pytest, for its fork server.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import os

@@ -17,8 +17,6 @@ README.md says what the variants and the additions have besides.
     simulation/            the output of `simulate`, with only the merged model; since 6ade160
 """
 
-from __future__ import annotations
-
 import hashlib
 import shutil
 import tarfile

@@ -1,7 +1,5 @@
 """The public Python API of docs/python-api.md. Names and optional parameters may be added, but none removed."""
 
-from __future__ import annotations
-
 import dataclasses
 import inspect
 from importlib import import_module

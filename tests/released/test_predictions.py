@@ -1,7 +1,5 @@
 """Every recorded release and personalised model predicts what it did when it was recorded."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Every `base.json` that a release has written is retired, and keeps what its releases still need of its recipe."""
 
-from __future__ import annotations
-
 import tarfile
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Data that a released version has stored opens completely with the current code, and stays usable."""
 
-from __future__ import annotations
-
 import tarfile
 from pathlib import Path
 from typing import Any

@@ -5,8 +5,6 @@ and transition rules. All features used are stable in Kubernetes 1.32: structura
 quantity library, `fieldPath` and `selectableFields`.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import sys

@@ -3,8 +3,6 @@
 Each table stands between `<!-- make reference: NAME -->` and `<!-- end -->`; the text around it is edited in the page.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import sys

@@ -6,8 +6,6 @@
   Related ones, such as `width, height = 4, 3`, are why a few are allowed.
 """
 
-from __future__ import annotations
-
 import ast
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The rows of docs/custom-resources.md, from the schemas of the CRDs."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Iterator

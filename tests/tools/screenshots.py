@@ -1,7 +1,5 @@
 """Retake the pictures in docs/ from the demo: `python -m tests.tools.screenshots demo-out`."""
 
-from __future__ import annotations
-
 import io
 import re
 import sys

@@ -3,8 +3,6 @@
 Applying an action twice has the same effect as applying it once, so a plan can be repeated after a crash.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import datetime
 

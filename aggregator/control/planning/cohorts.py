@@ -7,8 +7,6 @@ vectors again is allowed, since it adds nothing to combine.
 Earlier merges are those of every policy, also if they were revoked or deleted, because copies may survive.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from aggregator.control.planning.policy_state import PolicyState

@@ -6,8 +6,6 @@ model without the listed vectors. They are withdrawn once no model with them is 
 Tests: tests/aggregator/receiver/test_erasures.py, tests/histories/test_erasures.py.
 """
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta
 from typing import NamedTuple
 

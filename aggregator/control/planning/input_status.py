@@ -5,8 +5,6 @@ Functions named `with_...` and `mark_...` return a changed copy of a resource, a
 Tests: tests/aggregator/control/status/test_policy_status.py, tests/aggregator/control/planning/test_revocation.py.
 """
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import Any
 

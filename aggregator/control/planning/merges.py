@@ -8,8 +8,6 @@ A vector stays in its slot until its hospital replaces it, even if it was retrai
 an absent hospital stays in the model, and a merge depends on who has contributed, not on the order of arrival.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Collection, Iterable, Mapping
 

@@ -9,8 +9,6 @@ the remaining actions of its own scope. There are two exceptions:
 - If an action in a policy's scope has failed, `_plan_cleanup` is skipped, so it stops no job and deletes no file.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator
 from datetime import datetime
 

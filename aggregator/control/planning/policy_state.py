@@ -3,8 +3,6 @@
 Tests: tests/aggregator/control/planning/test_updates.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime

@@ -8,8 +8,6 @@ Each check returns a human-readable reason, or an empty string if the version pa
 that clients currently get, or None.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 A version is in a *terminal phase* if it is Superseded, Failed or Revoked.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from datetime import datetime, timedelta
 

@@ -1,7 +1,5 @@
 """Marks a hospital's vectors as withdrawn, and revokes the merged models that contain withdrawn data."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from datetime import datetime
 

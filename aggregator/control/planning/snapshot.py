@@ -1,7 +1,5 @@
 """The aggregator's state at one moment, which is all that the planner reads. `control.snapshot_reader` builds it."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field

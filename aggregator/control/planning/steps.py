@@ -6,8 +6,6 @@ if its merge would have `minHospitals` and a cohort.
 Tests: tests/aggregator/control/planning/test_updates.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 from datetime import datetime, timedelta

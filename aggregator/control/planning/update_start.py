@@ -4,8 +4,6 @@ The reasons come from comparing the newest merge with the vectors that there are
 vectors are no reason.
 """
 
-from __future__ import annotations
-
 import json
 from datetime import datetime, timedelta
 

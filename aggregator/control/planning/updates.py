@@ -8,8 +8,6 @@ A step ends when it has enough, and nobody is awaited or its deadline has passed
 Tests: tests/aggregator/control/planning/test_updates.py.
 """
 
-from __future__ import annotations
-
 from datetime import datetime
 
 from aggregator.control.planning.actions import Action, CreateVersion, SaveStatus, SaveUpdate, WakeAt

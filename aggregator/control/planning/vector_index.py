@@ -1,7 +1,5 @@
 """Groups the vectors that hospitals have uploaded for one base model: newest, usable, obsolete and so on."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from datetime import datetime
 from functools import cached_property

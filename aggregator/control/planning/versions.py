@@ -4,8 +4,6 @@ For a `RunJob` action, the job runner starts `aggregator.job`. To *supersede* a 
 another version replaces it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from datetime import datetime, timedelta
 from typing import Any

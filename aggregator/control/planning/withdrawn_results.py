@@ -5,8 +5,6 @@ Withdrawing results does not by itself revoke a model, because its weights do no
 Tests: tests/aggregator/control/planning/test_release_gate.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Set
 from datetime import datetime
 

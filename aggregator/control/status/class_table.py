@@ -1,7 +1,5 @@
 """The table of hospitals by class in `datavector status`. It belongs in no release, web page or policy status."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator
 
 from rich.table import Column, Table

@@ -1,7 +1,5 @@
 """What `datavector status` says about models that make no decisions."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 

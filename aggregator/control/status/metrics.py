@@ -1,7 +1,5 @@
 """Prometheus metrics of the reconciler."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager
 

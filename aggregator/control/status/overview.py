@@ -1,7 +1,5 @@
 """Builds the aggregator's status overview, which the web page of `datavector serve --web` shows."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from datetime import datetime
 

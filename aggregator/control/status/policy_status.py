@@ -3,8 +3,6 @@
 Functions named `with_...` return a changed copy of a policy, or the same object if nothing changes, and save nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from datetime import datetime
 from types import MappingProxyType

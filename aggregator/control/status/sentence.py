@@ -1,7 +1,5 @@
 """The sentence in a policy's `status.waitingFor`. Every hospital can read it."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection
 from datetime import datetime

@@ -61,7 +61,7 @@ def retry_until(check, deadline: float) -> str:
     while True:
         try:
             return check()
-        except (OSError, ValueError):
+        except OSError, ValueError:
             if time.monotonic() >= deadline:
                 raise
             time.sleep(1)

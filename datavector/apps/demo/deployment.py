@@ -3,8 +3,6 @@
 Tests: tests/integration/test_demo.py.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence

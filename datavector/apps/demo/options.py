@@ -1,7 +1,5 @@
 """The options of `datavector demo`, and their validation, which is quick because it does not import torch."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """What the aggregator's team prepares before hospitals train: the base model and the merge policy."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Sequence
 from contextlib import redirect_stdout

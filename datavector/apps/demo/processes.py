@@ -4,8 +4,6 @@ The demo starts an agent twelve times, and each would spend seconds on importing
 therefore forked from a server that has imported it once. On macOS, a forked process cannot use the GPU.
 """
 
-from __future__ import annotations
-
 import gc
 import multiprocessing
 import os

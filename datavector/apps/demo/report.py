@@ -1,7 +1,5 @@
 """Compare the demo's models on the test set, with the evaluator, the table and the chart of `datavector simulate`."""
 
-from __future__ import annotations
-
 import json
 import tempfile
 from collections import Counter

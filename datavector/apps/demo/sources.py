@@ -1,7 +1,5 @@
 """Divide images among the demo's hospitals, its aggregator and the test set: synthetic ones, or a manifest's."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -159,7 +157,7 @@ def _has_several_classes(records: Sequence[ImageRecord]) -> bool:
 
 def _sample(records: Sequence[ImageRecord], max_images: int, seed: int) -> list[ImageRecord]:
     indices = np.random.default_rng(seed).permutation(len(records))[:max_images]
-    return sorted(records[index] for index in indices)
+    return sorted(records[index] for index in indices.tolist())
 
 
 def _notes_on_left_out(single_class_hospitals: Sequence[str], surplus_hospitals: Sequence[str]) -> list[str]:

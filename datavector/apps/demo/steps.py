@@ -1,7 +1,5 @@
 """The demo's output: numbered steps with indented details."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable, Collection, Iterator

@@ -5,8 +5,6 @@ The aggregator and the hospitals' agents are separate processes that talk over m
 Tests: tests/integration/test_demo.py.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

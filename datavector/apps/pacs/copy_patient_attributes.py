@@ -4,8 +4,6 @@ A PACS files an object by these attributes. Their character set is often undecla
 decoded: results get the bytes and the Specific Character Set of the images.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any
@@ -113,7 +111,7 @@ def _repair(identification: Dataset) -> None:
         text = str(identification.pop(keyword).value) if keyword in identification else ""
         try:
             value = str(TM(text.replace(":", "")) or "") if keyword == "StudyTime" else f"{DA(text):%Y%m%d}"
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             value = ""
         setattr(identification, keyword, value)
     if identification.get("PatientSex") not in ("F", "M", "O"):

@@ -5,8 +5,6 @@ connection, and an AE title a node's name. Each presentation context of an assoc
 object) with transfer syntaxes (encodings).
 """
 
-from __future__ import annotations
-
 import logging
 import warnings
 from collections.abc import Iterator

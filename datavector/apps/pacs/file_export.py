@@ -1,7 +1,5 @@
 """Writes the predictions of `datavector predict --dicom` as DICOM files, two per study."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable
 from contextlib import suppress

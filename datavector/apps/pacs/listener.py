@@ -4,8 +4,6 @@
 images are those of the configured series, or else all but localizers and screen captures.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

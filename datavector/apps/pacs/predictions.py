@@ -3,8 +3,6 @@
 In a case's prediction, `images` lists the images, and `decided_by` names the one that contributes most to each class.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple, TypedDict, final

@@ -6,8 +6,6 @@ TID 1500. Classes and thresholds have private codes (99DATAVECTOR), since no sta
 The secondary capture is called the page.
 """
 
-from __future__ import annotations
-
 import hashlib
 import warnings
 from collections.abc import Mapping, Sequence

@@ -4,8 +4,6 @@ The page is an image that is stored with the study, so that any DICOM viewer sho
 that contributes most to the highest score.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime
 from functools import cache

@@ -4,8 +4,6 @@ Objects cannot be deleted from a PACS, so each study gets two more: a rejection 
 IHE Imaging Object Change Management hide the result, and a page that says that the result is no longer valid.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
 

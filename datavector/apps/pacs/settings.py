@@ -1,7 +1,5 @@
 """The settings of the DICOM listener. It accepts only the configured senders, and sends only to the configured PACS."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated

@@ -1,7 +1,5 @@
 """The meaning of the status with which a PACS answers a C-STORE (PS3.4, B.2.3; PS3.7, annex C)."""
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from typing import NamedTuple
 

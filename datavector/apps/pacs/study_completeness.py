@@ -6,8 +6,6 @@ images that arrive later are not mistaken for the whole study.
 `study` is a study's folder. Folders and files are named by the digest of their UID, so `file.stem` identifies an image.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections import defaultdict

@@ -3,8 +3,6 @@
 Images are named as in the spool, by `file.stem`. Only digests are kept.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path

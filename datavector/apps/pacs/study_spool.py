@@ -14,8 +14,6 @@ A sender that has finished releases its association.
 Tests: tests/datavector/apps/pacs/test_listener.py, tests/datavector/apps/pacs/test_partial_studies.py.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Mutual TLS for DICOM connections. Failed handshakes are reported here, as pynetdicom only logs them."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Callable
 from socket import socket

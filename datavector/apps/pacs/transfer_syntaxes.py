@@ -3,8 +3,6 @@
 A presentation context offers one SOP class (its abstract syntax) in several transfer syntaxes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from pydicom import uid

@@ -3,8 +3,6 @@
 Tests: tests/datavector/apps/serving/test_serving.py.
 """
 
-from __future__ import annotations
-
 import hmac
 import ssl
 from base64 import b64decode

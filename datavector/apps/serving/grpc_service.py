@@ -1,7 +1,5 @@
 """KServe's v2 inference protocol over gRPC, with the protobuf messages of Triton's client."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket

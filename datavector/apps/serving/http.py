@@ -3,8 +3,6 @@
 Tests: tests/datavector/apps/serving/test_serving.py, tests/datavector/apps/serving/test_openapi.py.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import zlib
@@ -231,7 +229,7 @@ def read_number(text: str | None, error_message: str) -> int:
     return int(text)
 
 
-async def stream_body(request: Request, max_request_mib: int, too_large_message: str) -> AsyncGenerator[bytes, None]:
+async def stream_body(request: Request, max_request_mib: int, too_large_message: str) -> AsyncGenerator[bytes]:
     """Yield a request's body in decompressed chunks.
 
     Raises:

@@ -1,12 +1,9 @@
 """The memory budget that requests share. A request waits for its share, and is rejected if it can never fit."""
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
-from typing import ParamSpec, TypeVar
 
 from datavector.artifacts.base_model import Input
 from datavector.errors import UnreadableData
@@ -21,8 +18,6 @@ RESERVED_INPUT_SIZE = 128  # RESERVED_BYTES covers the activations of MAX_BATCH_
 DECODE_BYTES_PER_PIXEL = 12  # estimated peak while an image file is decoded
 M_MMAP_THRESHOLD = -3  # the number of this `mallopt` parameter in glibc's malloc.h
 LARGE_BLOCK = 8 * MEBIBYTE  # allocations of this size or more use mmap; that includes Pillow's 16 MiB blocks
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 def max_batch_size(height: int, width: int, input: Input) -> int:
@@ -57,7 +52,7 @@ def release_freed_memory_early() -> None:
         ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, LARGE_BLOCK)
 
 
-async def in_thread(function: Callable[P, T], *arguments: P.args, **keywords: P.kwargs) -> T:
+async def in_thread[**P, T](function: Callable[P, T], *arguments: P.args, **keywords: P.kwargs) -> T:
     """Run a function in a thread.
 
     If the caller is cancelled, wait for the function anyway, so that its memory is not handed out while still in use.

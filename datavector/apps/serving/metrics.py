@@ -1,7 +1,5 @@
 """Prometheus metrics of `datavector serve`, named as in https://prometheus.io/docs/practices/naming."""
 
-from __future__ import annotations
-
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
 from datavector.apps.serving.prediction_metrics import PredictionMetrics

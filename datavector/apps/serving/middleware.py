@@ -3,8 +3,6 @@
 A slow upload cannot block other clients for long, and nothing is computed for a client that has disconnected.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from asyncio import TimerHandle, Transport, timeout

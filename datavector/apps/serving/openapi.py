@@ -1,7 +1,5 @@
 """The OpenAPI description of `/api/v1`. Its schemas are generated from `datavector.inference.result_types`."""
 
-from __future__ import annotations
-
 from functools import cache
 from typing import Annotated, Any
 

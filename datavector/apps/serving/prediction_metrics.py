@@ -4,8 +4,6 @@ Each version and route has its own steps. Otherwise their labels would single ou
 or the only study from the PACS.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
@@ -89,7 +87,7 @@ class PredictionMetrics(Collector):
         """Count a request as failed if the block rejects its input."""
         try:
             yield
-        except (DataError, UsageError):
+        except DataError, UsageError:
             self.count(version, route, [FAILED])
             raise
 

@@ -3,8 +3,6 @@
 Tests: tests/datavector/apps/serving/test_web_ui.py.
 """
 
-from __future__ import annotations
-
 from asyncio import to_thread
 from collections.abc import Mapping, Sequence
 from pathlib import Path

@@ -8,8 +8,6 @@ The links are set by `aggregator.control.publishing`, or by `agent.releases.watc
 Tests: tests/datavector/apps/serving/test_serving.py, tests/datavector/release/graph/test_onnx_session.py.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import json
@@ -289,6 +287,6 @@ def _exists(path: Path) -> bool:
     """Unlike `Path.exists`, raise any other error, which is no revocation."""
     try:
         path.stat()
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return False
     return True

@@ -3,8 +3,6 @@
 Tests: tests/datavector/apps/serving/test_cases.py, tests/datavector/apps/serving/test_serving.py.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import re

@@ -1,7 +1,5 @@
 """The forms of the server's responses: lines of JSON for programs, and pages for people."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from http import HTTPStatus
 from pathlib import Path

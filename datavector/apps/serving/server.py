@@ -5,8 +5,6 @@ The aggregator can revoke releases, and regularly *confirms* that the served one
 Tests: tests/datavector/apps/serving/test_serving.py.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import errno

@@ -5,13 +5,11 @@ https://github.com/kserve/open-inference-protocol, with Triton's extensions for 
 Tests: tests/datavector/apps/serving/test_serving.py.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -29,8 +27,6 @@ INPUT_NAME = "images"
 HEADER_LENGTH = "inference-header-content-length"  # the name of the HTTP header with the length of the JSON part
 EXTENSIONS = ["binary_tensor_data", "classification"]
 SEE_DOCS = "see docs/onnx.md#inputs-and-outputs"
-
-Tensor = TypeVar("Tensor")
 
 
 @dataclass(frozen=True)
@@ -128,7 +124,7 @@ def _columns(output: str, model: Model) -> Sequence[str]:
     return [""] if output == OOD_SCORE else model.labels
 
 
-def only_input(inputs: Sequence[Tensor]) -> Tensor:
+def only_input[Tensor](inputs: Sequence[Tensor]) -> Tensor:
     """Return the input tensor of a request, which must have exactly one."""
     if len(inputs) != 1:
         raise UsageError(f"{len(inputs)} inputs were sent, but the model has one", remedy=SEE_DOCS)

@@ -1,7 +1,5 @@
 """The routes of the web UI, and the coordinator's page: the served models and the aggregator's status."""
 
-from __future__ import annotations
-
 from asyncio import to_thread
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
@@ -98,7 +96,7 @@ def _read_release(folder: Path) -> ReleaseInfo | None:
     """Return a release's description; None if it has no results in today's form."""
     try:
         description = read_description(folder)
-    except (OSError, ReleaseError):  # a bare ONNX file, or a release that was just deleted
+    except OSError, ReleaseError:  # a bare ONNX file, or a release that was just deleted
         return None
     return description if has_renderable_results(description) else None
 

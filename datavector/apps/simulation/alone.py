@@ -1,7 +1,5 @@
 """The baseline without a consortium: each hospital fits a head, and trains it with the backbone, for itself."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

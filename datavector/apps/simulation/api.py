@@ -1,13 +1,11 @@
 """`datavector.simulate`: from folders of images to the table, its chart and a release."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import numpy as np
 from numpy.typing import NDArray
@@ -55,7 +53,6 @@ from datavector.utils.console import print_line
 from datavector.utils.fs import atomic_write, claim_folder, locked, user_path, write_json
 
 PathLike = str | os.PathLike[str]
-Choice = TypeVar("Choice")
 
 
 def simulate(
@@ -264,7 +261,7 @@ def _path(path: PathLike | None) -> Path | None:
     return None if path is None else user_path(path)
 
 
-def _choose(keyword: str, value: str, choices: Mapping[str, Choice]) -> Choice:
+def _choose[Choice](keyword: str, value: str, choices: Mapping[str, Choice]) -> Choice:
     if value not in choices:
         raise UsageError(f"{keyword} is {value!r}", remedy=f"give one of {', '.join(choices)}")
     return choices[value]

@@ -5,8 +5,6 @@ Only one of them runs at a time, so a run is deterministic. `timeline` uses this
 Tests: tests/histories.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Controls that a simulation compares the merged model with: the paper's plain sum, and a linear probe."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Run networks of one base model on images, and cache the outputs on disk."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 Tests: tests/datavector/apps/simulation/test_api.py, tests/datavector/apps/simulation/test_baselines.py.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace

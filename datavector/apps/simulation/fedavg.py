@@ -5,8 +5,6 @@ One learning-rate schedule spans all rounds. A hospital's steps of all generatio
 rounded up.
 """
 
-from __future__ import annotations
-
 import math
 import shutil
 from collections.abc import Sequence

@@ -7,8 +7,6 @@ Every result is kept in the federation's folder, so that an interrupted run resu
 Tests: tests/datavector/apps/simulation/test_api.py.
 """
 
-from __future__ import annotations
-
 import hashlib
 import shutil
 from collections.abc import Mapping, Sequence

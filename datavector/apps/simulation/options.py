@@ -1,7 +1,5 @@
 """The settings of a simulation, and the rows that its table can have. Importing this module needs no torch."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass

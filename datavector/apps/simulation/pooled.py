@@ -1,7 +1,5 @@
 """The centralized baseline: one training on all hospitals' images, for as many steps as they take together."""
 
-from __future__ import annotations
-
 import math
 import shutil
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """One progress bar for all steps of a simulation."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass

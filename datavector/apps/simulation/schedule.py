@@ -1,7 +1,5 @@
 """When simulated hospitals join, and how long their trainings take."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """`simulate --schedule`: runs the real agents and aggregator on a virtual clock, and scores every release."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import closing
 from dataclasses import dataclass

@@ -6,8 +6,6 @@ The agent's loop has a thread, which runs only during `step`. Whenever the loop 
 Tests: tests/histories/test_timing.py.
 """
 
-from __future__ import annotations
-
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator
@@ -26,7 +24,7 @@ from agent.settings import AgentSettings
 from agent.state_folder import StateFolder
 from agent.training.preflight import check_state
 from agent.transport.client import Client
-from agent.transport.connection import CertificateFiles, Result
+from agent.transport.connection import CertificateFiles
 from datavector.apps.simulation.virtual_aggregator import NEVER, VirtualAggregator
 from datavector.errors import DataVectorError, Interrupted
 from datavector.pki.certificate import AGGREGATOR, Identity
@@ -51,7 +49,7 @@ class LocalClient(Client):
         self._call = call
         self._stopping = stop
 
-    def unary(self, method: str, request: Any, reply_type: type[Result]) -> Result:
+    def unary[Result](self, method: str, request: Any, reply_type: type[Result]) -> Result:
         (content,) = self._call(method, [request.SerializeToString()])
         reply: Result = reply_type.FromString(content)  # type: ignore[attr-defined]
         return reply

@@ -1,7 +1,5 @@
 """The embedded aggregator without a socket, child processes or timers. `consortium` runs it on a virtual clock."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field

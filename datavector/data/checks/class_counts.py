@@ -1,7 +1,5 @@
 """Count a dataset's samples per class, split and patient, and check the counts. No image is decoded."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field

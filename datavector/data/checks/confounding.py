@@ -6,8 +6,6 @@ Each case uses one series of its study. The kind of a series is its modality, pl
 T2 FLAIR".
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 

@@ -8,8 +8,6 @@ The column `found` holds the remarks.
 Tests: tests/datavector/data/checks/test_sample_datasets.py, tests/datavector/utils/test_csv_text.py.
 """
 
-from __future__ import annotations
-
 import os
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Set

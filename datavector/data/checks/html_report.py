@@ -3,8 +3,6 @@
 The report shows patient images, so it must stay in the hospital. Its text is in `page.html`.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Container, Iterable, Mapping, Sequence

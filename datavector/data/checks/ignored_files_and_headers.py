@@ -1,7 +1,5 @@
 """Check a dataset's files: ignored files, previews, and DICOM headers."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Check for patient leakage: one person in several splits, and patient IDs that may stand for something else."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence

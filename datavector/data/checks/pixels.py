@@ -1,7 +1,5 @@
 """Check decoded pixels: undecodable files, constant images, exact duplicates and near-duplicates."""
 
-from __future__ import annotations
-
 import hashlib
 from collections import defaultdict
 from collections.abc import Iterable, Sequence

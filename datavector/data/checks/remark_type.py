@@ -1,7 +1,5 @@
 """The result of one data check: a message, its severity, and the images that it concerns."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Literal

@@ -8,8 +8,6 @@ A signature is a compact summary of an image: its hash, thumbnail and histogram.
 Tests: tests/datavector/data/checks/test_sample_datasets.py, tests/agent/data/test_dataset_check.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path

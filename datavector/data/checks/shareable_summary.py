@@ -4,8 +4,6 @@ Its only words are the agreed class names and fixed phrases: no text from a mani
 Counts are ranges of patients. A sample without a large class enters no count, so subtraction cannot reveal it.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence

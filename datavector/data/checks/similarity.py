@@ -5,8 +5,6 @@ Strong edges are clipped, and a pair's correlation is a partial one, given other
 `python -m bench.safeguards.near_copies` measures the errors.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import cached_property
 
@@ -60,7 +58,7 @@ class SimilarityIndex:
             estimates[self.digests[block][:, None] == self.digests[candidates]] = -1
             neighbours[start : start + BATCH_SIZE] = candidates[estimates.argmax(axis=1)]
             for position in start + np.flatnonzero(estimates.max(axis=1) >= MIN_SIMILAR_CORRELATION - SKETCH_ERROR):
-                correlations[position] = self._correlation(queries[position], neighbours[position])
+                correlations[position] = self._correlation(queries[position], int(neighbours[position]))
         return neighbours, correlations
 
     @cached_property

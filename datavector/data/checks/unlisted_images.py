@@ -1,7 +1,5 @@
 """Count the image files that no row of a manifest names. Only `check` does so, because it walks the whole tree."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -36,7 +34,7 @@ def check_unlisted_images(source: Path, options: ManifestOptions, records: Seque
         named = target_files(locator.locate_refusals([row[column] for _, row in sheet.rows.all], files))
         unlisted = {*files} - named
         count = len(list_usable_images(unlisted, read_headers(unlisted), options.classes))
-    except (OSError, UnreadableData):
+    except OSError, UnreadableData:
         yield Remark("note", "unlisted", "Images without a row are not counted, as some other files cannot be read.")
         return
     if count:

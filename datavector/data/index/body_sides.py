@@ -1,7 +1,5 @@
 """Find manifest rows whose label may reach the wrong side of the body, such as the other breast, eye or knee."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from pathlib import Path

@@ -7,8 +7,6 @@ views, such as X-rays, stay together across series. Of a series with several sta
 (`datavector.data.index.slice_stacks`).
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Sequence
@@ -407,7 +405,8 @@ class _CaseFiles:
         if len(headers) == len(image_refs):
             is_close = partial(isclose, abs_tol=0.01)
             are_parallel = all(
-                header.normal and all(map(is_close, header.normal, headers[0].normal)) for header in headers
+                header.normal and all(map(is_close, header.normal, headers[0].normal, strict=False))
+                for header in headers
             )
             if are_parallel and len({round(header.position, 2) for header in headers}) == len(headers):
                 keys = [header.position for header in headers]

@@ -9,8 +9,6 @@ These tables are read. A workbook has none of these faults, since each of its ce
 Tests: tests/datavector/data/index/test_cell_alignment.py.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Sequence
 from functools import cache

@@ -1,7 +1,5 @@
 """The file of `--classes`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from datavector.errors import UsageError

@@ -7,8 +7,6 @@
     8 objections, of which 8 match an image.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence

@@ -3,8 +3,6 @@
 `loader` calls this last, when cases have their images, so that no other files are read than those that are in use.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping, Sequence, Set
 from dataclasses import replace

@@ -5,8 +5,6 @@ A header's `kind` names its non-diagnostic type, such as a scout or localizer, a
 Tests: tests/datavector/data/index/test_series_selection.py, tests/datavector/data/index/test_slice_stacks.py.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Interpret the manifest columns that group images: the patient column and `study`."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace

@@ -6,8 +6,6 @@ For example `nevus/1.jpg` and `nevus/patient 7/left.jpg`. The class folders may 
 For a case-level model, each record also names its study.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections import Counter, defaultdict

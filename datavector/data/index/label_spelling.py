@@ -1,7 +1,5 @@
 """Match labels with classes, and with each other, by the rule of `normalize_label`."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable
 from dataclasses import replace

@@ -3,8 +3,6 @@
 Tests: tests/datavector/data/index/test_manifest.py, tests/datavector/data/index/test_image_folder.py.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from collections.abc import Mapping, Sequence, Set

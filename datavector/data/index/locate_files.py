@@ -5,8 +5,6 @@ Paths may come from another machine, lack their extension, or use macOS's decomp
 Tests: tests/datavector/data/index/test_manifest.py, tests/datavector/data/index/test_study_lookup.py.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections import Counter, defaultdict
@@ -288,7 +286,7 @@ class FileLocator:
             files_per_name = [_best_matches(self._whole_tree, name) for name in relative_names]
         if is_relocated and not any(files_per_name):
             relative_names = _strip_foreign_prefix(names, self._find_folders)
-        self._root_names |= set(map(str.removesuffix, names, relative_names)) - {""}
+        self._root_names |= set(map(str.removesuffix, names, relative_names, strict=False)) - {""}
         if not any(files_per_name):  # the rows name folders, so a refusal of folder 7 does not mean each 7.png
             self._whole_tree = {}
         return [
@@ -383,7 +381,7 @@ class FileLocator:
         try:
             with os.scandir(folder) as entries:
                 children = [(folder / entry.name, entry.is_dir()) for entry in entries]
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             if folder.parent == folder:
                 return {}, {}
             matches = _best_matches(self._list_folder(folder.parent)[1], folder.name)

@@ -17,8 +17,6 @@ In this package, `cell_alignment` and `other_sheets` refuse a table that would b
 sex, age and device.
 """
 
-from __future__ import annotations
-
 import csv
 import io
 import logging

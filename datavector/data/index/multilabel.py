@@ -10,8 +10,6 @@ row per reader, and a list may also have one row per finding. Capitalization, sp
 A mark is the value of a finding's cell: 1 (present), 0 (absent), -1 (uncertain) or blank.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence, Set

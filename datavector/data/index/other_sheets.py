@@ -5,8 +5,6 @@ Legends, statistics and lists of choices pass, as does a hidden copy of a table 
 Tests: tests/datavector/data/index/test_spreadsheet.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Set
 from pathlib import Path
 from typing import NamedTuple

@@ -6,8 +6,6 @@ merging two patients does little harm. When the evidence is contradictory, image
 A placeholder is an ID that an anonymiser wrote into the files of many people.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence

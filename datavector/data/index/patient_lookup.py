@@ -5,8 +5,6 @@ The index alone decides which images are used. This module reads the same source
 Tests: tests/agent/participant/test_patient_show.py, tests/agent/patient/test_images_now.py.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Set
 from pathlib import Path

@@ -6,8 +6,6 @@ every image that it may mean.
 Tests: tests/datavector/data/index/test_consent.py, tests/datavector/data/index/test_refusals.py.
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Mapping

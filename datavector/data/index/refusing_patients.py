@@ -5,8 +5,6 @@ An accepted file has the one ID that the split gives it. A refusal has every ID 
 Tests: tests/datavector/data/index/test_consent.py, tests/agent/consent/test_layouts.py.
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Mapping, Sequence, Set

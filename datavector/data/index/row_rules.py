@@ -11,8 +11,6 @@ The last two are *refusals*, and the last is an *objection*. Next, `refusals` an
 Tests: tests/datavector/data/index/test_consent.py, tests/datavector/data/index/test_refusals.py.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence, Set

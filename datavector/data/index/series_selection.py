@@ -7,11 +7,9 @@ finding. All cases therefore use the most common kind, unless the user names ano
 Projection views are images that are not slices, such as X-rays.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence, Sized
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from datavector.data.io.dicom import DicomInfo
 from datavector.utils.console import format_count, format_list
@@ -59,12 +57,11 @@ class SeriesKind(NamedTuple):
 
 VIEWS_KIND = SeriesKind(name="views", description="views")  # the projection views of all series together
 
-Content = TypeVar("Content", bound=Sized)  # the images of a series; only their number matters here
-CaseSeries = Sequence[tuple[SeriesKind, Content]]
-"""The series of one case, each with its kind."""
+type CaseSeries[Content: Sized] = Sequence[tuple[SeriesKind, Content]]
+"""The series of one case, each with its kind. Of their images, only the number matters here."""
 
 
-def select_series(cases: Sequence[CaseSeries[Content]]) -> list[tuple[SeriesKind, Content] | None]:
+def select_series[Content: Sized](cases: Sequence[CaseSeries[Content]]) -> list[tuple[SeriesKind, Content] | None]:
     """Select a series for each case: the kind that most cases have, then the kind with the most images.
 
     A case without any series gets None.
@@ -84,7 +81,7 @@ def select_series(cases: Sequence[CaseSeries[Content]]) -> list[tuple[SeriesKind
     return [min(series, key=rank, default=None) for series in eligible]
 
 
-def _drop_small_series(series: CaseSeries[Content]) -> CaseSeries[Content]:
+def _drop_small_series[Content: Sized](series: CaseSeries[Content]) -> CaseSeries[Content]:
     largest = max((len(content) for _, content in series), default=0)
     return [(kind, content) for kind, content in series if len(content) >= MIN_RELATIVE_SERIES_SIZE * largest]
 
@@ -103,7 +100,7 @@ def name_series_kinds(kinds: Iterable[tuple[object, SeriesKind]]) -> Mapping[tup
     }
 
 
-def describe_series_selection(
+def describe_series_selection[Content: Sized](
     cases: Sequence[CaseSeries[Content]], chosen: Sequence[SeriesKind | None], names: Mapping[tuple[str, str, str], str]
 ) -> list[str]:
     """Return notes on which kinds of series were selected and which were not.

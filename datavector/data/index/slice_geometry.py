@@ -5,18 +5,13 @@ level is a position along the slice normal. One level may have several stations:
 the same plane.
 """
 
-from __future__ import annotations
-
 import operator
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from itertools import pairwise
 from math import dist
-from typing import TypeVar
 
 from datavector.data.io.dicom import Plane
-
-Key = TypeVar("Key")
 
 MIN_PARALLEL_COSINE = 0.985  # cosine of 10 degrees
 MIN_SAME_PLANE_COSINE = 0.5  # cosine of 60 degrees: slices tilted to follow the discs of a spine differ by less
@@ -27,7 +22,7 @@ POSITION_TOLERANCES_MM = (0.5, 0.05, 0.001)  # tried in order: repeated scans sh
 MAX_STATION_OFFSET_MM = 30.0  # between the origins of images that show the same region
 
 
-def filter_main_plane(planes: Mapping[Key, Plane | None]) -> list[Key]:
+def filter_main_plane[Key](planes: Mapping[Key, Plane | None]) -> list[Key]:
     """Drop the images of a series that lie in another plane, such as a localizer. The order is preserved.
 
     A series without a stack, such as rotating projections, is returned complete. So is one that mostly lacks geometry.
@@ -67,7 +62,7 @@ def filter_main_plane(planes: Mapping[Key, Plane | None]) -> list[Key]:
     return [key for key, plane in known_planes.items() if belongs(plane.normal)]
 
 
-def group_by_position(planes: Mapping[Key, Plane | None]) -> list[list[Key]]:
+def group_by_position[Key](planes: Mapping[Key, Plane | None]) -> list[list[Key]]:
     """Group the images that show the same location. An image without geometry forms its own group."""
     groups = [[key] for key, plane in planes.items() if not plane]
     orientations = defaultdict[tuple[float, ...], dict[Key, Plane]](dict)
@@ -87,7 +82,7 @@ def group_by_position(planes: Mapping[Key, Plane | None]) -> list[list[Key]]:
     return groups
 
 
-def group_into_levels(planes: Mapping[Key, Plane]) -> list[list[Key]]:
+def group_into_levels[Key](planes: Mapping[Key, Plane]) -> list[list[Key]]:
     """Group parallel images by position, with the widest tolerance that leaves narrow groups far apart."""
     ordered = sorted(planes, key=lambda key: planes[key].position)
     for tolerance in POSITION_TOLERANCES_MM:
@@ -107,7 +102,7 @@ def group_into_levels(planes: Mapping[Key, Plane]) -> list[list[Key]]:
 
 
 def _cosine(first: Sequence[float], second: Sequence[float]) -> float:
-    return abs(float(sum(map(operator.mul, first, second))))
+    return abs(float(sum(map(operator.mul, first, second, strict=True))))
 
 
 def dominant_axis(normal: Sequence[float]) -> int:

@@ -7,8 +7,6 @@ original magnitude images, then the lowest value of each attribute that separate
 A stack has one image per position, such as one echo or one time point of an MR series. A cine clip has one position.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence

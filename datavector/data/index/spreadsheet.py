@@ -5,8 +5,6 @@ Workbooks are parsed by the library calamine. It does not report hidden rows and
 in the raw XML. It cannot do so for .xls, .xlsb and .ods files, and therefore refuses them.
 """
 
-from __future__ import annotations
-
 import csv
 import io
 import posixpath

@@ -3,8 +3,6 @@
 A label applies to one study: the patient's other studies may have a different diagnosis.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Look up the images of the patients or studies that a manifest names instead of files."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence

@@ -1,7 +1,5 @@
 """Read subgroup attributes, such as sex, age and device, from a manifest. Metrics are also reported per subgroup."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -4,8 +4,6 @@ In such a file, everything after the file meta information is one deflate stream
 it into memory at every `dcmread`, even for the header. So give pydicom only what `as_uncompressed` returns.
 """
 
-from __future__ import annotations
-
 import os
 import zlib
 from contextlib import suppress

@@ -4,8 +4,6 @@ pydicom (extra `dicom`) is imported lazily. Identifying header text never appear
 such as C.11.1 refer to https://dicom.nema.org/medical/dicom/current/output/html/part03.html.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import operator
@@ -287,7 +285,7 @@ def _parse_plane(header: Any) -> Plane | None:
                 row_x * column_y - row_y * column_x,
             )
             rounded = tuple(round(component, 2) + 0.0 for component in normal)  # adding 0.0 turns -0.0 into 0.0
-            return Plane(rounded, sum(map(operator.mul, normal, origin)), tuple(origin))
+            return Plane(rounded, sum(map(operator.mul, normal, origin, strict=True)), tuple(origin))
     return None
 
 
@@ -810,7 +808,7 @@ def _value_range(header: Any) -> NDArray[np.float64]:
     bits = int(header.BitsStored)
     stored_range = np.array([0, 2**bits - 1], dtype=np.float64) - (2 ** (bits - 1) if signed else 0)
     slope, intercept = _rescale_parameters(header)
-    return np.sort(stored_range * slope + intercept)  # the slope may be negative
+    return np.asarray(np.sort(stored_range * slope + intercept))  # the slope may be negative
 
 
 def _size_with_square_pixels(header: Any) -> tuple[int, int] | None:

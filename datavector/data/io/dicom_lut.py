@@ -7,8 +7,6 @@ A palette maps stored values to colours, a modality LUT to physical units, and a
 levels for display. Section numbers such as C.11.1.1 refer to part 3 of the DICOM standard.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """The supported image file formats, and how to recognize them by extension or magic bytes."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Final, Literal, NamedTuple

@@ -5,8 +5,6 @@ nibabel (extra `medical-formats`) is imported lazily.
 Tests: tests/datavector/data/index/test_case_grouping.py.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable, Sequence

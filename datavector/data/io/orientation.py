@@ -9,8 +9,6 @@
 An oblique slice takes the nearest plane. Pixels are only transposed and flipped, never interpolated.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 

@@ -4,8 +4,6 @@ Measured values are windowed to grey levels; the image is padded, cropped or str
 antialiased bilinear filter. `datavector.data.preprocess` calls this for each decoded image.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

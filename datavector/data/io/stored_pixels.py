@@ -14,8 +14,6 @@ Decoded pixels would take longer, and change with the decoder. The price is that
 Tests: tests/datavector/data/test_image_identity.py.
 """
 
-from __future__ import annotations
-
 import gzip
 import hashlib
 import struct
@@ -89,7 +87,7 @@ def _digest_dicom(file: BinaryIO) -> FileDigest:
         values, windows = zip(
             *(dicom.describe_rendering(dicom.frame_header(header, index)) for index in frames), strict=True
         )
-    except (ValueError, TypeError):  # a malformed number, which the decoder may not need
+    except ValueError, TypeError:  # a malformed number, which the decoder may not need
         elements = (element for element in header.values() if element.tag.group == DICOM_IMAGE_GROUP)
         return FileDigest(pixels, _hash([str(element.value) for element in elements]), orientation=orientation)
     return FileDigest(pixels, _hash(values), _hash(windows), orientation=orientation)

@@ -5,8 +5,6 @@ OpenCV (extra `medical-formats`) is imported lazily.
 Tests: tests/datavector/data/index/test_case_grouping.py.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """DARE: randomly drop elements of each vector, rescale the rest, and sum the vectors (arXiv 2311.03099)."""
 
-from __future__ import annotations
-
 import hashlib
 import math
 from typing import Annotated

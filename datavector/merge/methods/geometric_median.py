@@ -3,8 +3,6 @@
 It is a weighted mean, and the smoothed Weiszfeld algorithm finds its weights from the Gram matrix alone.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from datavector.merge.registry import Scale, method

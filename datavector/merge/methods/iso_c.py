@@ -5,8 +5,6 @@ Frobenius norm of the sum and suits data vectors better. Other tensors (biases, 
 kernels) are only summed.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from datavector.merge.registry import NO_EXPOSURE, Scale, method

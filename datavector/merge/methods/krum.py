@@ -1,7 +1,5 @@
 """Krum: select the single vector that is closest to its neighbours (arXiv 1703.02757). Robust, but merges nothing."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import numpy as np

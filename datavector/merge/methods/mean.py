@@ -1,7 +1,5 @@
 """Unweighted mean of the vectors: one round of federated averaging with equal weights (arXiv 1602.05629)."""
 
-from __future__ import annotations
-
 from datavector.merge.registry import NO_EXPOSURE, method
 from datavector.merge.vector_set import Block, DoubleArray, sum_rows
 

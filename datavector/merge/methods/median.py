@@ -1,7 +1,5 @@
 """Coordinate-wise median, which is robust to a minority of faulty hospitals (arXiv 1803.01498)."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from datavector.merge.registry import Scale, method

@@ -1,7 +1,5 @@
 """Model Stock: the mean, shrunk towards the base model where the vectors disagree (arXiv 2403.19522, section 4)."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import numpy as np

@@ -6,8 +6,6 @@ than a single one. The result is a scalar times the sum of the vectors, which an
 Tests: tests/datavector/merge/test_methods.py.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Annotated
 

@@ -3,8 +3,6 @@
 The plain sum (arXiv 2408.13038) moves the weights farther with every hospital, and the mean moves them less.
 """
 
-from __future__ import annotations
-
 import math
 
 from datavector.merge.registry import NO_EXPOSURE, method

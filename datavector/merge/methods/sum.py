@@ -1,7 +1,5 @@
 """Plain sum of the vectors (arXiv 2408.13038, section 3). With a scale, this is task arithmetic (arXiv 2212.04089)."""
 
-from __future__ import annotations
-
 from datavector.merge.registry import NO_EXPOSURE, Scale, method
 from datavector.merge.vector_set import Block, DoubleArray, sum_rows
 

@@ -4,8 +4,6 @@ Each vector is trimmed on its own, tensor by tensor. Finding the thresholds take
 large tensors), and the merge takes another.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Coordinate-wise trimmed mean, which bounds the influence of a few faulty hospitals (arXiv 1803.01498)."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Mean of the vectors, weighted by the number of training images, as in FedAvg (arXiv 1602.05629)."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from datavector.errors import DataVectorError

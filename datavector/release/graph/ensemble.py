@@ -3,8 +3,6 @@
 Tests: tests/datavector/personalisation/test_model_folder.py, tests/agent/participant/test_personalisation.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum, auto

@@ -3,8 +3,6 @@
 Tests: tests/datavector/release/graph/test_onnx_session.py.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Reads a release's ONNX file, and gives the graph of an older format today's tensors, outputs and metadata."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import onnx

@@ -6,8 +6,6 @@ it once. A release's model is a copy with the merged weights embedded. This modu
 Tests: tests/datavector/release/test_write.py, tests/datavector/release/test_preprocessing.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from importlib.metadata import version
 from pathlib import Path

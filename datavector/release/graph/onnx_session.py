@@ -1,7 +1,5 @@
 """ONNX Runtime sessions: on the GPU where one works, and else on the CPU."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import io

@@ -9,8 +9,6 @@ DINOv2's detector therefore reads an early block. Throughout, `block` counts the
 the mean patch token; 0 stands for the head's inputs.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import NamedTuple
 

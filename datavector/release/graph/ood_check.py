@@ -1,7 +1,5 @@
 """Fits a version's out-of-distribution detector, and keeps it only if it passes its self-test."""
 
-from __future__ import annotations
-
 import hashlib
 from pathlib import Path
 from typing import NamedTuple

@@ -5,8 +5,6 @@ Clients take an image that is not flagged for a familiar one. A detector that mi
 Tests: tests/datavector/release/graph/test_ood.py.
 """
 
-from __future__ import annotations
-
 import string
 
 import numpy as np

@@ -6,8 +6,6 @@ the same logits (parity). No probe is a hospital's image.
 Tests: tests/datavector/release/test_write.py, tests/datavector/release/test_verify.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path

@@ -5,8 +5,6 @@ the predicted probabilities for large photographs by up to 0.4. The same triangl
 product per axis.
 """
 
-from __future__ import annotations
-
 import numpy as np
 import onnx
 from onnx import helper, inliner, numpy_helper

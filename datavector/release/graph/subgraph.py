@@ -4,8 +4,6 @@ A release is split at `pixels`, into the resizing and the network. Predictions o
 `datavector.data.preprocess` computes their pixels.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Set
 from io import BytesIO
 

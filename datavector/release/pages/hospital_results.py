@@ -6,8 +6,6 @@ The *patient flow* counts a hospital's patients who were trained on, held out, e
 Tests: tests/datavector/release/pages/test_report.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple, cast
 

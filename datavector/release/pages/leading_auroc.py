@@ -1,7 +1,5 @@
 """The AUROC that a release's pages show first, and the warnings if it or the pooled one flatters the model."""
 
-from __future__ import annotations
-
 from enum import Enum
 
 from datavector.evaluation.class_pairs import ClassPair, describe_unranked_pairs, find_unranked_pairs

@@ -1,7 +1,5 @@
 """Render a release's model card and Triton configuration from the templates `card.md` and `config.pbtxt`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

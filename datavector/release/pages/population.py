@@ -1,7 +1,5 @@
 """What a release's evaluation counts, and what is known about the separation of training and test patients."""
 
-from __future__ import annotations
-
 from datavector.evaluation.patient_ids import PatientIds
 from datavector.release.formatting import ALL_HOSPITALS, unit
 from datavector.release.schema import HospitalMetrics, ReleaseInfo

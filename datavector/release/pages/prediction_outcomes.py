@@ -6,8 +6,6 @@ The counts come from `release.json`, whose keys `datavector.release.schema` expl
 Tests: tests/datavector/release/pages/test_report.py.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import numpy as np

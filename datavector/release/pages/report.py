@@ -6,8 +6,6 @@ The page is self-contained, and depends only on `release.json`. Its text is in t
 `datavector.release.schema` explains the keys of `release.json`.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Mapping, Sequence

@@ -6,8 +6,6 @@ evaluation at a hospital that did not contribute to the model.
 Tests: tests/datavector/release/pages/test_report.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 

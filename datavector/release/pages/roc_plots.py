@@ -1,7 +1,5 @@
 """The per-class plots of `report.html`: ROC, precision-recall and decision curves."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from typing import Any, NamedTuple
 

@@ -10,8 +10,6 @@ devices and the test's thresholds. What a program cannot know, such as the ethic
 Tests: tests/datavector/release/pages/test_report.py, tests/datavector/release/test_write.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Runs the dataset check for a test."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from agent.settings import Data

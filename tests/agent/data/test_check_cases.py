@@ -1,7 +1,5 @@
 """`datavector check` on cases: several images with one study-level label."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

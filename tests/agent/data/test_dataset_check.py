@@ -1,7 +1,5 @@
 """`datavector check` end to end: its output, its manifest and its HTML page."""
 
-from __future__ import annotations
-
 import csv
 import re
 import shutil

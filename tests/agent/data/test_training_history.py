@@ -1,7 +1,5 @@
 """A patient who was used in training never enters the test split, however the dataset grows or moves."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path

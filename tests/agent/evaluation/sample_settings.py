@@ -1,7 +1,5 @@
 """An agent's settings for local evaluations."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from agent.settings import PLACEHOLDER_CONNECTION, AgentSettings

@@ -1,7 +1,5 @@
 """The limit on a model's distance: the noise of honest merges passes, and outsized models do not."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

@@ -1,7 +1,5 @@
 """`datavector evaluate`: a release on a hospital's local images, without an aggregator or a network connection."""
 
-from __future__ import annotations
-
 import csv
 import json
 import re

@@ -1,7 +1,5 @@
 """Federated evaluation at a hospital: what the agent uploads, and what its settings forbid."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Comparing a release with the hospital's local model on the same patients."""
 
-from __future__ import annotations
-
 import csv
 import json
 import re

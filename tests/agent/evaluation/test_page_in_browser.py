@@ -1,7 +1,5 @@
 """The hospital's own evaluation page, in a real browser."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A release's operating points on a hospital's patients, compared with the rates that the release states."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from agent.evaluation.threshold_check import ThresholdResult, evaluate_thresholds

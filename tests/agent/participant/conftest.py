@@ -1,7 +1,5 @@
 """Real agents with a tiny network, and an aggregator that merges when the test says so."""
 
-from __future__ import annotations
-
 import shutil
 from datetime import timedelta
 from unittest.mock import Mock

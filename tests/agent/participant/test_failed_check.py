@@ -1,7 +1,5 @@
 """Data that fail `datavector check` stop all work on them, but none of the agent's other duties."""
 
-from __future__ import annotations
-
 import shutil
 
 import pytest

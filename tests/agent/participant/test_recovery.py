@@ -1,7 +1,5 @@
 """A running agent keeps polling whatever fails, and contributes again once the cause is gone."""
 
-from __future__ import annotations
-
 import errno
 import logging
 import shutil

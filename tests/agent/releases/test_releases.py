@@ -1,7 +1,5 @@
 """Downloading releases: a single fetch, and a watched folder that follows the served release."""
 
-from __future__ import annotations
-
 import json
 import logging
 import os

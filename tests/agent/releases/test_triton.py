@@ -1,7 +1,5 @@
 """Keeping Triton on the served release. Runs against a fake Triton, and against the real core if it is installed."""
 
-from __future__ import annotations
-
 import shutil
 import socket
 import threading

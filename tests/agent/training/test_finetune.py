@@ -1,7 +1,5 @@
 """Fine-tuning at the agent: decoding images, training a vector and building its announcement."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from google.protobuf.json_format import MessageToJson

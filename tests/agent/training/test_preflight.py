@@ -1,7 +1,5 @@
 """The agent's preflight checks: state folder, certificate, policy, base model, data and disk space."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

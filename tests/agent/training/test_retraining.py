@@ -1,7 +1,5 @@
 """Retraining from merged models, with a real transformer, a real aggregator and images on disk."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from unittest.mock import MagicMock
 

@@ -1,7 +1,5 @@
 """A vector's noise, and what stays at the hospital: the noise's secret, the own model, and suppressed classes."""
 
-from __future__ import annotations
-
 import shutil
 from dataclasses import replace
 from pathlib import Path

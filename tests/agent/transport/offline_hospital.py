@@ -1,7 +1,5 @@
 """An air-gapped hospital, which exchanges offline bundles with a real receiver."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The agent's gRPC client: connection diagnostics, retries and certificate renewal."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import socket

@@ -1,7 +1,5 @@
 """The ledger: the agent's append-only audit log of uploads and consent decisions."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Connecting through an HTTP proxy, and bypassing it."""
 
-from __future__ import annotations
-
 import shutil
 from base64 import b64encode
 

@@ -1,7 +1,5 @@
 """Offline bundles between an air-gapped hospital and a real receiver, relayed by a read-only client."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Uploading a vector over reliable and unreliable links."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

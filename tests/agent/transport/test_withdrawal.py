@@ -1,7 +1,5 @@
 """Previewing or replaying a withdrawal never withdraws a current vector."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

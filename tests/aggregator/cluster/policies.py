@@ -1,7 +1,5 @@
 """A policy for tests in which no agent answers."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from aggregator.resources.policy import GenerationSettings, MergePolicy

@@ -1,7 +1,5 @@
 """Manual backup and restore of an aggregator, with the commands of docs/backup-and-restore.md#manual-copies."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Iterator

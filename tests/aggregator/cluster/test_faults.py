@@ -1,7 +1,5 @@
 """Cluster faults are reported in conditions and Events with a remedy, and the operator recovers once they are fixed."""
 
-from __future__ import annotations
-
 import shutil
 import signal
 import time

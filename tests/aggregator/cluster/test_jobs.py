@@ -1,7 +1,5 @@
 """Merge Jobs in Kubernetes: their manifests and resources, and which of them count as running."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """SIGKILL at random points of the operator's work changes no result, and creates no Job twice."""
 
-from __future__ import annotations
-
 import random
 from collections import defaultdict
 from collections.abc import Callable

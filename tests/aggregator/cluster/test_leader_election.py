@@ -1,7 +1,5 @@
 """Leader election: only one operator manages a namespace at a time."""
 
-from __future__ import annotations
-
 import time
 
 from aggregator.cluster.job_manifests import JobDefaults, merge_job

@@ -1,7 +1,5 @@
 """The operator as a process with its service account, against a real API server. Job Pods run locally."""
 
-from __future__ import annotations
-
 import json
 import shutil
 

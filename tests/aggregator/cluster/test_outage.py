@@ -1,7 +1,5 @@
 """The operator survives API server outages and outdated or deleted CRDs, and catches up afterwards."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

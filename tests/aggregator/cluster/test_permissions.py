@@ -1,7 +1,5 @@
 """Permissions in a namespace: its administrator, users with the chart's Roles, and the operator's token."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable
 from pathlib import Path

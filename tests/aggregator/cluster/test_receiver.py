@@ -1,7 +1,5 @@
 """The receiver beside an operator: two processes that share a store, of which only the operator knows Kubernetes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

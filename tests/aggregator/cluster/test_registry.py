@@ -1,7 +1,5 @@
 """The informer cache of cluster resources, fed by lists, watches and API responses in any order."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

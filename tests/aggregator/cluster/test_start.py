@@ -1,7 +1,5 @@
 """The operator's start and shutdown: error messages, exit codes and log levels. Needs no cluster."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Scheduling of the operator and the merge Jobs next to the store's volume."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

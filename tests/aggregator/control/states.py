@@ -1,7 +1,5 @@
 """Sample policy states, and a driver that applies the planner's actions to one in memory."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 from datetime import datetime

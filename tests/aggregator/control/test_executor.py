@@ -1,7 +1,5 @@
 """Events are logged at a level that operators can alert on."""
 
-from __future__ import annotations
-
 import logging
 
 import pytest

@@ -1,7 +1,5 @@
 """Accidentally lost resources are restored from the last view; deliberately deleted ones are not."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

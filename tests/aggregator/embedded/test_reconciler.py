@@ -1,7 +1,5 @@
 """Reconciliation with the real registry, the real store and real job processes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

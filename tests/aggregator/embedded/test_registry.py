@@ -1,7 +1,5 @@
 """The SQLite registry, beyond the contract of all registries: durability, atomic writes and its file."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """A restore keeps the restored releases, and no documented rollback undoes a withdrawal."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

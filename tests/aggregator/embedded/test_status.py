@@ -1,7 +1,5 @@
 """`datavector status --wait` and `--json`, on the store of a real reconciler."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Screening for vectors that lower a merged model's accuracy, by adding one vector at a time."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

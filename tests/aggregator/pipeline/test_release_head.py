@@ -1,7 +1,5 @@
 """The head of a release, which is adapted on the reference set."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

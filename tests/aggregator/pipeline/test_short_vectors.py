@@ -1,7 +1,5 @@
 """Vectors whose norm is too small to mask another hospital's vector are quarantined."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

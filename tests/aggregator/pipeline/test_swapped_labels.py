@@ -1,7 +1,5 @@
 """The test for swapped labels, on the scores of a model for the reference set."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

@@ -1,7 +1,5 @@
 """A hospital that uploads and evaluates through a real receiver, without torch."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The receiver's access log, and the time of each hospital's last call."""
 
-from __future__ import annotations
-
 import json
 import logging
 import os

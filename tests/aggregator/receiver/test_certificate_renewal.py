@@ -1,7 +1,5 @@
 """Certificate renewal while the receiver runs, as with a mounted Kubernetes Secret."""
 
-from __future__ import annotations
-
 import shutil
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """Scheduled withdrawals over gRPC: when the aggregator carries them out, and what its account says."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from unittest.mock import Mock
 

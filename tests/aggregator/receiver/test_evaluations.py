@@ -1,7 +1,5 @@
 """Federated evaluation over gRPC: what hospitals are offered, and what the aggregator does with their reports."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The steps of an update over gRPC: retraining, top-ups, and the effect of a withdrawal on later generations."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The receiver stays available under load from some clients, and its logs and records stay bounded."""
 
-from __future__ import annotations
-
 import logging
 import socket
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The receiver's gRPC service: authentication, the deny list, downloads and limits."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re
@@ -250,7 +248,7 @@ def is_connection_rejected(receiver, authority, hospital):
     with tls_connect(receiver, authority, hospital=hospital) as connection:
         try:
             return connection.recv(1) == b""
-        except (ssl.SSLError, ConnectionResetError):
+        except ssl.SSLError, ConnectionResetError:
             return True
 
 

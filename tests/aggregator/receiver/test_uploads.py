@@ -1,7 +1,5 @@
 """Uploads at the receiver: malformed streams, takeover, quotas, crashes and a full disk."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -1,7 +1,5 @@
 """The three places for resources, with what an administrator does in each."""
 
-from __future__ import annotations
-
 import shutil
 import uuid
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """The CRDs that are generated from the Python types, and how a real API server applies them."""
 
-from __future__ import annotations
-
 import copy
 import json
 import uuid

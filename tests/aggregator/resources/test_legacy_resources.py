@@ -1,7 +1,5 @@
 """Resources as earlier releases wrote them, in a cluster or in a SQLite registry, keep their meaning."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Parsing of policy files, and validation and serialisation of resources."""
 
-from __future__ import annotations
-
 import json
 from datetime import timedelta
 from pathlib import Path

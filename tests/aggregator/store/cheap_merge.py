@@ -4,8 +4,6 @@ Every vector holds a unique tag, such as `<north-1>`, and every file that is com
 test can thus tell from a file's bytes which vectors it depends on, without asking the code under test.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -3,8 +3,6 @@
 FOLDER/N is killed just before its write number N. The last copy is the first that was migrated to the end.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import shutil

@@ -3,8 +3,6 @@
 It has no agents, and serves to interleave the writes of jobs and backups. `tests.histories` has the real agents.
 """
 
-from __future__ import annotations
-
 import copy
 import hashlib
 import itertools

@@ -1,7 +1,5 @@
 """Backup and restore of a store, and the purging of withdrawn data from backups."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -1,7 +1,5 @@
 """An S3 bucket as a backup target: environment variables, errors and broken connections. All on loopback."""
 
-from __future__ import annotations
-
 import os
 import ssl
 import threading

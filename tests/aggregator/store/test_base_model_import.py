@@ -1,7 +1,5 @@
 """Import of a base model into a store, from a folder or a tar archive."""
 
-from __future__ import annotations
-
 import gzip
 import io
 import subprocess

@@ -1,7 +1,5 @@
 """Parsing of the deny list in its many notations and encodings, and its persistence in a cluster's store."""
 
-from __future__ import annotations
-
 import random
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The aggregator's file store: atomic writes, path safety, permissions and erasure."""
 
-from __future__ import annotations
-
 import shutil
 import stat
 from pathlib import Path

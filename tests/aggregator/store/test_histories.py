@@ -4,8 +4,6 @@ The reconciler, the store and the backup code are real; only the merge job's ari
 `HISTORIES=1000 pytest tests/aggregator/store/test_histories.py`.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

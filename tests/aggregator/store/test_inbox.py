@@ -1,7 +1,5 @@
 """The inbox between receiver and reconciler: no upload is lost, and withdrawals are permanent."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from pathlib import Path

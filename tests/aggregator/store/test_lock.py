@@ -1,7 +1,5 @@
 """The store lock: a second process is rejected, or waits for the first to exit."""
 
-from __future__ import annotations
-
 import threading
 from pathlib import Path
 

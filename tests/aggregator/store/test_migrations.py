@@ -1,7 +1,5 @@
 """The stores of released versions migrate without a loss, also when the migration is killed at any write."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import sqlite3

@@ -1,7 +1,5 @@
 """The public API of `import datavector`, and the examples in docs/python-api.md."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

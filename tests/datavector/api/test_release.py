@@ -1,7 +1,5 @@
 """A loaded release predicts like `datavector predict`."""
 
-from __future__ import annotations
-
 import shutil
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """In-memory task arithmetic: parity with merging files, and input validation."""
 
-from __future__ import annotations
-
 import copy
 from pathlib import Path
 

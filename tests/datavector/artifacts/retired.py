@@ -1,7 +1,5 @@
 """Base models as version 0.22.0 wrote them."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 

@@ -1,7 +1,5 @@
 """Base model artifacts: content-addressed, and verified on every load."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from dataclasses import asdict, replace

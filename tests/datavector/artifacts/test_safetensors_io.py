@@ -1,7 +1,5 @@
 """Reading and writing safetensors files, checked against the safetensors library."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Writing vector files, and validating streamed uploads with `VectorScanner`."""
 
-from __future__ import annotations
-
 import hashlib
 
 import numpy as np

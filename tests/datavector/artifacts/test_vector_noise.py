@@ -1,7 +1,5 @@
 """The noise that `write_vector` adds."""
 
-from __future__ import annotations
-
 import hashlib
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Warm-starting a base model on the aggregator's reference images."""
 
-from __future__ import annotations
-
 import shutil
 from dataclasses import replace
 from pathlib import Path

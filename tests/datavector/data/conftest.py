@@ -1,7 +1,5 @@
 """Fixtures that write small image files and DICOM series."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

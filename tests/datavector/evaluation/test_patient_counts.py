@@ -1,7 +1,5 @@
 """Evaluation results count patients, not images, and suppress classes with few patients."""
 
-from __future__ import annotations
-
 import tracemalloc
 
 import numpy as np

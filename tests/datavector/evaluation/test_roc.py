@@ -1,7 +1,5 @@
 """AUROC, thresholds and calibration from score histograms match the raw scores, and their intervals have coverage."""
 
-from __future__ import annotations
-
 from statistics import NormalDist
 
 import numpy as np

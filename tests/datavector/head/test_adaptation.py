@@ -1,7 +1,5 @@
 """The adaptation of a trained head to a few labelled samples."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -1,7 +1,5 @@
 """Pooling image-level logits into case-level logits."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

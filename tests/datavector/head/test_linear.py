@@ -1,7 +1,5 @@
 """The linear head of a case-level (multiple-instance) model."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -1,7 +1,5 @@
 """The head that `base create` gives a base model."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -1,7 +1,5 @@
 """Gives a sample release thresholds, or an out-of-distribution detector."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Inference on a release, with `datavector predict` and with plain onnxruntime."""
 
-from __future__ import annotations
-
 import json
 import math
 import os

@@ -1,7 +1,5 @@
 """Prevalence-adjusted predictions, and the files that configure them."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Helpers for merge tests: a base model of a few small tensors, random vectors for it, and readers."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

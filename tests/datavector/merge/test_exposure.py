@@ -1,7 +1,5 @@
 """Cohorts hide a hospital's vector only in a sum, so a merge method claims their protection only by declaring it."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

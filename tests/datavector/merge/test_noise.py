@@ -1,7 +1,5 @@
 """Merging vectors whose noise is five times their norm."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

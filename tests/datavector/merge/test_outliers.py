@@ -1,7 +1,5 @@
 """Screening of data vectors with noise: real files, of a base model whose noise is five times a vector's norm."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np
@@ -98,5 +96,5 @@ def test_outsized_vector_makes_no_short_one_too_short(screen):
 @pytest.mark.parametrize(("norms", "outliers"), [((4, 1, 1), []), ((40, 1, 1), [0]), ((4, 1, 10), [2])])
 def test_large_hospital_neither_is_an_outlier_nor_hides_one(screen, noisy_base, norms, outliers):
     without_noise = replace(noisy_base, recipe=replace(noisy_base.recipe, noise=0))
-    reasons = screen(*map(scaled, HONEST, norms), steps=[680, 32, 32], base=without_noise)
+    reasons = screen(*map(scaled, HONEST, norms, strict=False), steps=[680, 32, 32], base=without_noise)
     assert [index for index, reason in enumerate(reasons) if reason] == outliers

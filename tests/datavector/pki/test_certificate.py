@@ -1,7 +1,5 @@
 """The built-in CA, and the validation of credentials before connecting."""
 
-from __future__ import annotations
-
 import time
 from datetime import UTC, datetime, timedelta
 

@@ -1,7 +1,5 @@
 """`certs sign` checks the request's fingerprint, and writes the hospital's Helm values."""
 
-from __future__ import annotations
-
 import hashlib
 from pathlib import Path
 

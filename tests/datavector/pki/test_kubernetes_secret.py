@@ -1,7 +1,5 @@
 """Certificates as Kubernetes Secrets."""
 
-from __future__ import annotations
-
 from base64 import b64decode
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Offline bundles: signed by the sender, and encrypted for the recipient."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from datetime import UTC, datetime

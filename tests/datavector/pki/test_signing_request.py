@@ -1,7 +1,5 @@
 """Certificate signing requests (CSRs): the hospital's private key never leaves the hospital."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

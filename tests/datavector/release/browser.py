@@ -1,7 +1,5 @@
 """Headless Chromium, driven by the DevTools protocol over two pipes, which needs no library and no port."""
 
-from __future__ import annotations
-
 import base64
 import itertools
 import json

@@ -1,7 +1,5 @@
 """The files that every release has."""
 
-from __future__ import annotations
-
 FILES = (
     "1/model.onnx",
     "MODEL_CARD.md",

@@ -3,8 +3,6 @@
 A release's weights differ from its base model's, as they do after a merge.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import Unpack

@@ -1,7 +1,5 @@
 """Parsing of the model card fields in `about.toml`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

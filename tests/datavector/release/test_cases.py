@@ -1,7 +1,5 @@
 """Releases of case-level models, which predict one label for several images."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Releases of multi-label models."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

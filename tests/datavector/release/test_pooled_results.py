@@ -1,7 +1,5 @@
 """A release's metrics match those computed from the raw predictions, and account for every patient."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

@@ -1,7 +1,5 @@
 """A release's graph preprocesses images as training does, for every input option of the base model."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

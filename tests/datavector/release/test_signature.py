@@ -1,7 +1,5 @@
 """Signing releases, and verifying their signer and integrity."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

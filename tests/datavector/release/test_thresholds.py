@@ -1,7 +1,5 @@
 """`has_thresholds`, with which the aggregator checks a release in its store."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

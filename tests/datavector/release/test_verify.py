@@ -1,7 +1,5 @@
 """`verify_release` rejects a modified release, and names the check that failed."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable

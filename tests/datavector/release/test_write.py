@@ -1,7 +1,5 @@
 """Writing a release: its files, reproducibility, later updates, and the base model's ONNX graph."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """A DINOv2 that is small enough for tests."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

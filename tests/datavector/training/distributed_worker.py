@@ -4,8 +4,6 @@ Reads images and labels from `FOLDER/set.pt`. Writes this rank's all-reduce resu
 weights after one step to `usual` (the original images) and to `other-<rank>` (only that rank's images inverted).
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 from pathlib import Path

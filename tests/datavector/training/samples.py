@@ -1,7 +1,5 @@
 """Images of three colours, and a small network that can learn them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

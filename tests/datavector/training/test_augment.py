@@ -1,7 +1,5 @@
 """Batched data augmentation."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

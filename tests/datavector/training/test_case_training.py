@@ -1,7 +1,5 @@
 """Training with case-level labels (multiple-instance learning)."""
 
-from __future__ import annotations
-
 import threading
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """GPU handling, tested by faking what torch reports. tests/gpu has the tests that need a real GPU."""
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import os

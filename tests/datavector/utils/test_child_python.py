@@ -1,7 +1,5 @@
 """Python subprocesses must not import modules from the user's working directory."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Atomic writes, folder ownership markers, locks and disk-full errors."""
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """The metrics port, and its readiness endpoint."""
 
-from __future__ import annotations
-
 import threading
 from contextlib import closing
 from http.client import HTTPConnection

@@ -1,7 +1,5 @@
 """Conversion of errors to and from gRPC status codes and trailers."""
 
-from __future__ import annotations
-
 import grpc
 import pytest
 

@@ -1,7 +1,5 @@
 """The poll reply is translated from the protocol's names, and keeps absent messages apart from empty ones."""
 
-from __future__ import annotations
-
 from datavector.wire.names import PollResponse
 from datavector.wire.poll_reply import PollReply, RetrainingRequest
 from datavector.wire.v1.exchange_pb2 import (

@@ -1,7 +1,5 @@
 """The hand-written codec for upload messages agrees with protobuf."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

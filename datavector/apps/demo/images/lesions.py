@@ -6,8 +6,6 @@ A lesion is a shape with a colour, and layers of structures painted over it. "De
 Tests: tests/datavector/apps/demo/test_synthetic.py.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ Acad Dermatol 2003; 48: 679-693), but they overlap, so no model can classify eve
 their patients and cameras. A model trained on these images knows nothing about real skin.
 """
 
-from __future__ import annotations
-
 import csv
 import io
 from collections.abc import Callable, Collection, Iterator, Sequence
@@ -145,7 +143,7 @@ def hospital_look(seed: int, hospital: int) -> Look:
     rng = np.random.default_rng([seed, 7919, hospital])
     weights = np.exp(0.25 * rng.standard_normal(len(LABELS)))
     if hospital == SCREENING_CLINIC:
-        weights = np.array([12, 17, 17, 42, 12])
+        weights = np.array([12.0, 17.0, 17.0, 42.0, 12.0])
     return Look(
         tone=0.2 + 0.2 * tone,
         gains=(1 + 0.06 * (warm - 0.5), 1 + 0.03 * (green - 0.5), 1 - 0.08 * (warm - 0.5)),

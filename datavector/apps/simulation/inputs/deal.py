@@ -1,7 +1,5 @@
 """Deal one data set to several hospitals with unequal class mixes: the usual non-IID split (arXiv 2102.02079)."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The images of a simulated hospital, split, decoded and checked as its agent would do it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Read the hospital column of a manifest as a person would: `North` and `north`, or `1` and `1.0`, are one hospital."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable
 

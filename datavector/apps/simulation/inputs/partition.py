@@ -1,7 +1,5 @@
 """Read the user's images, and divide them among the hospitals, the aggregator and a common test set."""
 
-from __future__ import annotations
-
 import math
 import re
 import unicodedata

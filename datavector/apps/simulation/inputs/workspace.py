@@ -3,8 +3,6 @@
 Tests: tests/datavector/apps/simulation/test_api.py.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import shutil

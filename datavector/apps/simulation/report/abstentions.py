@@ -1,7 +1,5 @@
 """The test images on which a simulation's release abstains, because they are out of distribution."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from itertools import compress

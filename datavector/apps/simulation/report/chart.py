@@ -1,7 +1,5 @@
 """Draw a simulation's results as charts: the cross-site matrix or each model's metrics, and the training curves."""
 
-from __future__ import annotations
-
 import math
 import textwrap
 from collections.abc import Mapping, Sequence

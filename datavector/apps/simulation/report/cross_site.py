@@ -1,7 +1,5 @@
 """Cross-site evaluation: every model on every hospital's test patients, and the merged model's paired gains."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Training curves: the loss and the validation metrics after each epoch or round of a simulation's trainings."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Iterable

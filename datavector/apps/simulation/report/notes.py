@@ -1,7 +1,5 @@
 """Notes on a simulation's input: missing or small classes, leaked images, and a release that will not decide."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Each hospital alone and the merged model, adjusted to the prevalence at that hospital."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Each hospital's personalised model on its own test patients, with the scores that its agent would choose."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 

@@ -3,8 +3,6 @@
 Tests: tests/datavector/apps/simulation/test_api.py, tests/datavector/apps/simulation/report/test_cross_site.py.
 """
 
-from __future__ import annotations
-
 import math
 import textwrap
 from collections.abc import Iterable, Mapping, Sequence

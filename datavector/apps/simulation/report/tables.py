@@ -1,7 +1,5 @@
 """Tables of text, laid out for a terminal or for a notebook."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from html import escape
 from typing import NamedTuple
@@ -25,7 +23,7 @@ class Table(NamedTuple):
 
 def align_columns(lines: Sequence[Sequence[str]]) -> list[str]:
     widths = [max(map(cell_len, column)) for column in zip(*lines, strict=True)]
-    return ["   ".join(map(set_cell_size, cells, widths)).rstrip() for cells in lines]
+    return ["   ".join(map(set_cell_size, cells, widths, strict=True)).rstrip() for cells in lines]
 
 
 def _html_row(tag: str, cells: Sequence[str]) -> str:

@@ -1,7 +1,5 @@
 """Whether joining helps, in plain sentences."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The AUROC within hospitals, from exact scores. `StratifiedScores` explains it, and computes it from histograms."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -69,7 +67,7 @@ class StratifiedSamples:
     @cached_property
     def ranked_classes(self) -> list[RankedClass]:
         if self.labels.ndim == 1:
-            classes = {int(label): (self.labels, label) for label in np.unique(self.labels)}
+            classes = {label: (self.labels, label) for label in np.unique(self.labels).tolist()}
         else:
             classes = {2 * finding + 1: (labels, 1) for finding, labels in enumerate(self.labels.T)}
         by_hospital = [self.is_at(name) for name in self.hospital_names]

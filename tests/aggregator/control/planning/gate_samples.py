@@ -1,7 +1,5 @@
 """Versions and evaluation results for tests of the release gate."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from aggregator.resources.policy import MergePolicy, ReleaseGate

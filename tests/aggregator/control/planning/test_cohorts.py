@@ -1,7 +1,5 @@
 """The cohort rule, and the top-ups that it asks for."""
 
-from __future__ import annotations
-
 import pytest
 
 from aggregator.control.planning.policy_state import PolicyState

@@ -1,7 +1,5 @@
 """A policy whose merge method reveals single hospitals keeps working, with a warning."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from typing import Any

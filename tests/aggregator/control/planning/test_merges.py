@@ -1,7 +1,5 @@
 """Which of a hospital's vectors is merged, and how the version is named."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

@@ -1,7 +1,5 @@
 """The order of a round's actions, fault isolation between policies, and the vectors that a policy sees."""
 
-from __future__ import annotations
-
 import contextlib
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The release gate: clients keep their model until a newer one meets the policy's criteria."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

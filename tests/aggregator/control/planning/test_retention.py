@@ -1,7 +1,5 @@
 """Data retention: which jobs are stopped, which files are deleted, and which resources expire."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from aggregator.control.planning.actions import DeleteBlob, DeleteVersionFiles, StopJob

@@ -1,7 +1,5 @@
 """Withdrawal of consent: revocation, and the removal of files."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import datetime
 

@@ -1,7 +1,5 @@
 """What begins an update, what replaces a running one, and what does neither."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """The steps of an update, one rule in each test. `test_update_start.py` and `test_cohorts.py` have the others."""
 
-from __future__ import annotations
-
 import itertools
 from dataclasses import replace
 

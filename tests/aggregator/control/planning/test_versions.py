@@ -1,7 +1,5 @@
 """The lifecycle of versions: jobs, retries, quarantine and retirement."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

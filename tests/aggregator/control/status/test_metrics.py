@@ -1,7 +1,5 @@
 """The reconciler's Prometheus gauges for policies that are waiting."""
 
-from __future__ import annotations
-
 import pytest
 from prometheus_client import CollectorRegistry
 

@@ -1,7 +1,5 @@
 """The status overview: why there is no newer model, which hospitals take part, and which versions exist."""
 
-from __future__ import annotations
-
 import os
 from contextlib import closing
 from dataclasses import replace

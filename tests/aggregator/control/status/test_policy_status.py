@@ -1,7 +1,5 @@
 """Status conditions and messages of policies, versions and vectors."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The status sentence: what it says in each situation, and that it stays short."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

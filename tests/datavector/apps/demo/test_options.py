@@ -1,7 +1,5 @@
 """Errors in the demo's options and manifest are reported before anything starts."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """The demo's verdict reports the actual result, including a tie or a loss."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

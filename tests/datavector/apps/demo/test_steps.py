@@ -1,7 +1,5 @@
 """The demo numbers its steps without gaps, and times each of them."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

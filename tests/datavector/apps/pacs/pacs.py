@@ -1,7 +1,5 @@
 """A PACS on loopback, and a running DICOM listener beside it."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

@@ -1,7 +1,5 @@
 """DICOM results from the command line and over HTTP."""
 
-from __future__ import annotations
-
 import json
 from email.parser import BytesParser
 from io import BytesIO

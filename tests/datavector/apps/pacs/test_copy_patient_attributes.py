@@ -1,7 +1,5 @@
 """Results identify the patient and the study exactly as the images do, in any character set."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import UTC, datetime
 from io import BytesIO

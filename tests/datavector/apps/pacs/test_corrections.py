@@ -1,7 +1,5 @@
 """A study that is corrected under its old UIDs gets one new result, which names those that it replaces."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

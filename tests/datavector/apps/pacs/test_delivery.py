@@ -1,7 +1,5 @@
 """Results reach a PACS that refuses some objects, and are retried only while that may help (PS3.4 B.2.3, PS3.7 C)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """DICOM associations: transfer syntax negotiation, idle timeouts, and the reporting of TLS failures."""
 
-from __future__ import annotations
-
 import ssl
 import subprocess
 import sys

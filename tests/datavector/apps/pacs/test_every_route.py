@@ -1,7 +1,5 @@
 """The same faulty studies get the same warnings on every route that sees their headers."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Iterator, Sequence
 from email import message_from_bytes

@@ -3,8 +3,6 @@
 Each test writes the same study under two names, and requires identical pages.
 """
 
-from __future__ import annotations
-
 import json
 import pickle
 from collections.abc import Callable

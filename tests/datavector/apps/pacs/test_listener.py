@@ -1,7 +1,5 @@
 """The DICOM listener: each study gets one result despite interruptions, and no images stay on disk."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

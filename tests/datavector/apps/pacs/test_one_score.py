@@ -1,7 +1,5 @@
 """A file has one score: that of the agent's pixels, on every route, for every pixel type and resize mode."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """End-to-end test of `datavector serve --pacs` with Orthanc as the PACS, killed and restarted midway."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """A partial study is never scored as if it were complete, and a "no result" outcome can be superseded."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

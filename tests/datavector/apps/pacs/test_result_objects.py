@@ -1,7 +1,5 @@
 """The DICOM result objects: the structured report and the result page."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Releases, and `datavector serve` processes that serve them."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

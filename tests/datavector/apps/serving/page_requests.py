@@ -1,7 +1,5 @@
 """Requests to the server's pages, as a browser sends them."""
 
-from __future__ import annotations
-
 from urllib.error import HTTPError
 from urllib.request import Request, urlopen
 

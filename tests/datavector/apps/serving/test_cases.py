@@ -1,7 +1,5 @@
 """Case-level inference with `datavector serve`: several files, a multi-frame file, or a zip."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """Requests share the server's memory."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

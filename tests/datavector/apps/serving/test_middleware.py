@@ -1,7 +1,5 @@
 """The server's middleware: slow uploads block no other client, and work for disconnected clients is cancelled."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

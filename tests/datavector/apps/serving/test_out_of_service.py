@@ -1,7 +1,5 @@
 """A server stops answering without contact to its aggregator, or once the hospital rejects its version, and resumes."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Callable

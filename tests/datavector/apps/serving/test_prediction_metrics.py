@@ -1,7 +1,5 @@
 """The metrics of predictions count every route, and show no single result."""
 
-from __future__ import annotations
-
 from io import BytesIO
 from urllib.request import urlopen
 

@@ -1,7 +1,5 @@
 """`datavector serve`, tested with third-party clients (curl and tritonclient) and through its components."""
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import json

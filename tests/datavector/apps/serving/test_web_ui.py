@@ -1,7 +1,5 @@
 """The page of `datavector serve --web`, over HTTP and as a real browser shows it."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Dataset checks that use only names and DICOM headers."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

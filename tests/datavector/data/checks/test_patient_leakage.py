@@ -1,7 +1,5 @@
 """Dataset checks for patient leakage between splits, and for patient IDs that do not identify patients."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

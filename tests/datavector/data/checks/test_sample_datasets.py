@@ -4,8 +4,6 @@ A script outside the repository generates the datasets, and the tests are skippe
 interpreter that has the script's dependencies.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

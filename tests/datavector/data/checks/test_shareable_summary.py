@@ -1,7 +1,5 @@
 """What the summary for the coordinator says, and what it keeps back."""
 
-from __future__ import annotations
-
 import shutil
 from dataclasses import replace
 from pathlib import Path

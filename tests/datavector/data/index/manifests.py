@@ -1,7 +1,5 @@
 """Writes a manifest with its files."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 

@@ -1,7 +1,5 @@
 """Rows whose label may reach the wrong side of the body."""
 
-from __future__ import annotations
-
 import csv
 
 import numpy as np

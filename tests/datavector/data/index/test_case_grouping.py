@@ -1,7 +1,5 @@
 """Grouping of DICOM slices, photographs, NIfTI volumes and video frames into cases."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Manifest columns that group images: which one identifies the patient, and whether `study` identifies a study."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from itertools import product
 from pathlib import Path

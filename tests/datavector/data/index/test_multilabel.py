@@ -1,7 +1,5 @@
 """Multi-label manifests, including the column layouts of public datasets. The image files are empty."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

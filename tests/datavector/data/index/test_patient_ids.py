@@ -1,7 +1,5 @@
 """Patient identification when DICOM headers and folder names disagree."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A row without an answer for `data.consent` excludes its images, whatever other rows say."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -1,7 +1,5 @@
 """Selection of series and studies, including non-conforming headers from scanners and anonymisers."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

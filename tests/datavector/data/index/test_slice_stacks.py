@@ -1,7 +1,5 @@
 """A DICOM series that holds more than one stack of slices: repeated positions, or images in another plane."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from math import cos, radians, sin
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Workbooks as manifests: other sheets, hidden rows and columns, merged cells, and formulas."""
 
-from __future__ import annotations
-
 import io
 import re
 import zipfile

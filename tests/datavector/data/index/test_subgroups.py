@@ -1,7 +1,5 @@
 """Subgroup columns of manifests, normalised so that subgroups can be pooled across hospitals."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A table means the same, whichever program has saved it."""
 
-from __future__ import annotations
-
 import csv
 import random
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """DICOM decoding: transfer syntaxes, modality and VOI transforms, malformed files, and the privacy of headers."""
 
-from __future__ import annotations
-
 import logging
 import subprocess
 import sys

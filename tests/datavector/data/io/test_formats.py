@@ -1,7 +1,5 @@
 """Detection and decoding of the image formats that Pillow reads."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

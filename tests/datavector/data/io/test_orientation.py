@@ -1,7 +1,5 @@
 """A DICOM slice gives the pixels of its NIfTI conversion, however the scanner has stored it."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from itertools import permutations, product

@@ -1,7 +1,5 @@
 """Resizing and windowing of network inputs, compared with a float64 reference in torch."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

@@ -1,7 +1,5 @@
 """Stored releases get today's graph and threshold names when they are read."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

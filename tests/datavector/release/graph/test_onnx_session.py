@@ -1,7 +1,5 @@
 """Predictions on a machine whose GPU is visible, but unusable. The driver and the CUDA provider are stand-ins."""
 
-from __future__ import annotations
-
 import ctypes
 import json
 import math

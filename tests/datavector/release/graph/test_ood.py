@@ -1,7 +1,5 @@
 """The out-of-distribution (OOD) detector, and its output in a release."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

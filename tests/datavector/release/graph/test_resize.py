@@ -1,7 +1,5 @@
 """A release's graph resizes images the same way in ONNX Runtime and in runtimes that ignore Resize's attributes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Reads the text of a rendered page, and checks its layout in a browser."""
 
-from __future__ import annotations
-
 import re
 from html import unescape
 

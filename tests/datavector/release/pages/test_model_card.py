@@ -1,7 +1,5 @@
 """The text and the example client of a release's model card."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The HTML report and the model card of a release: their content, and the report's rendering in Chromium."""
 
-from __future__ import annotations
-
 import copy
 import io
 import json
