@@ -62,7 +62,7 @@ class ResourceView(ResourceReader):
     def all[ResourceT: Resource](self, kind: type[ResourceT]) -> list[ResourceT]:
         self._refresh()
         by_kind = {MergePolicy: self._view.policies, DataVector: self._vectors.values(), ModelVersion: self._versions}
-        return [*by_kind[kind]]  # type: ignore[index, list-item]
+        return [*by_kind[kind]]  # type: ignore[list-item]
 
     def revoked_among(self, version_names: Iterable[str]) -> list[str]:
         """Return those of a client's versions that must no longer be used.

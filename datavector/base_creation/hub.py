@@ -14,6 +14,8 @@ from datavector.utils.console import print_line
 from datavector.utils.extras import requires_extra
 from datavector.utils.fs import translate_disk_full
 
+MAX_TIMEOUT_SECONDS = 24 * 3600  # the HTTP client overflows at 25 days, and some machines set years to mean "never"
+
 
 @dataclass(frozen=True)
 class Snapshot:
@@ -70,9 +72,11 @@ def open_snapshot(repository: str, revision: str, metadata_files: Collection[str
 def _import_hub() -> ModuleType:
     with requires_extra("base", "downloading weights needs a package that is not installed"):
         import huggingface_hub
+        from huggingface_hub import constants
         from huggingface_hub.utils.tqdm import disable_progress_bars
     if not sys.stderr.isatty():
         disable_progress_bars()
+    constants.HF_HUB_ETAG_TIMEOUT = min(constants.HF_HUB_ETAG_TIMEOUT, MAX_TIMEOUT_SECONDS)
     module: ModuleType = huggingface_hub
     return module
 

@@ -116,9 +116,9 @@ def _shared_data_file(run: TrainingRun) -> Iterator[Path]:
         run.folder.mkdir(parents=True, exist_ok=True)
 
         def new_file() -> IO[bytes]:
-            return cleanup.enter_context(
-                tempfile.NamedTemporaryFile(dir=run.folder, prefix=".images.", suffix=TEMPORARY_SUFFIX)
-            )
+            file = tempfile.NamedTemporaryFile(dir=run.folder, prefix=".images.", suffix=TEMPORARY_SUFFIX)  # noqa: SIM115
+            cleanup.callback(file.close)  # `with` leaves the file behind if the disk is full
+            return file
 
         for name in MAPPED_TENSORS:
             images = getattr(run, name)

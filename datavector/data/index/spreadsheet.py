@@ -209,7 +209,7 @@ def _read_workbook(path: Path, xlsx: _XlsxFile, ignored: Sequence[str]) -> Itera
             if ignored_names & {normalize_name(name), normalize_name(metadata.name)}:
                 continue
             layout = xlsx.read_layout(sheet_index, f"{path}, sheet {name!r}")
-            sheet = book.get_sheet_by_index(sheet_index)
+            sheet = book.get_sheet_by_index(sheet_index, load_merged_cells=True)
             rows = [*map(_format_row, sheet.iter_rows())]
             first_column = (sheet.start or (0, 0))[1]
             _fill_merged(rows, sheet.merged_cell_ranges or (), first_column)

@@ -112,6 +112,12 @@ def test_ambiguous_repository_error_lists_checkpoints_without_downloading(hub):
     assert not hub.downloads
 
 
+def test_timeout_of_years_does_not_stop_a_download(hub, monkeypatch):
+    monkeypatch.setattr(constants, "HF_HUB_ETAG_TIMEOUT", 1_500_000_000)
+    (hub.folder / "retina.pth").write_bytes(b"weights")
+    assert find_weights("dinov2_small", "lab/model").file.read_bytes() == b"weights"
+
+
 def test_cached_weights_load_offline(hub, monkeypatch):
     (hub.folder / "retina.pth").write_bytes(b"weights")
     online = find_weights("dinov2_small", "lab/model")
