@@ -79,14 +79,14 @@ mark-slow: $(READY)     ## measures every test, and lists those that make test l
 
 test-oldest: $(READY)   ## make test with the oldest versions that pyproject.toml allows; due when these have changed
 	$(BIN)/uv venv --quiet --clear --python $(PYTHON) .venv-oldest
-	$(BIN)/uv pip install --quiet --python .venv-oldest --resolution lowest-direct --editable '.[dev]'
+	$(BIN)/uv pip install --quiet --python .venv-oldest --resolution lowest-direct --excludes images/excludes.txt --editable '.[dev]'
 	.venv-oldest/bin/$(TESTS) $(QUICK)
 	@rm -rf .tests-$@
 	$(BIN)/python tests/tools/check_oldest.py --write
 
 test-newest: $(READY)   ## make test and the GPU's tests without the lock; due before a release, or a higher limit in pyproject.toml
 	$(BIN)/uv venv --quiet --clear --python $(PYTHON) .venv-newest
-	$(BIN)/uv pip install --quiet --python .venv-newest --upgrade --editable '.[dev,gpu]'
+	$(BIN)/uv pip install --quiet --python .venv-newest --upgrade --excludes images/excludes.txt --editable '.[dev,gpu]'
 	.venv-newest/bin/$(TESTS) $(QUICK) --ignore=tests/gpu
 	.venv-newest/bin/$(TESTS) tests/gpu
 	@rm -rf .tests-$@

@@ -41,6 +41,7 @@ from datavector.utils.choices import (
     STORED_PIXEL_TYPES,
     PixelTypeChoice,
 )
+from datavector.utils.paths import is_file
 
 agent_app = typer.Typer()
 app.add_typer(agent_app, name="agent", rich_help_panel=HOSPITAL_PANEL)
@@ -126,7 +127,7 @@ def check_images(
         summary_file=summary,
         state=state,
         min_patients=settings.privacy.min_class_size,
-        trains=settings.training.enabled or bool(state and state.vector.is_file()),
+        trains=settings.training.enabled or bool(state and is_file(state.vector)),
         **preprocessing,
     )
     if result.verdict == "failed":

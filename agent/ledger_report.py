@@ -17,6 +17,7 @@ from datavector.labels import Classes
 from datavector.utils.console import format_count
 from datavector.utils.fs import sha256_file
 from datavector.utils.log import printable
+from datavector.utils.paths import is_file
 from datavector.wire.evaluation_reports import parse_patient_ids
 from datavector.wire.names import EvaluationReport
 from datavector.wire.v1.exchange_pb2 import Counts, Rest, VectorInfo
@@ -141,7 +142,7 @@ def _describe_announcement(info: VectorInfo, base: BaseModelFolder) -> Iterator[
 def _describe_vector(entry: Entry, path: Path, base: BaseModelFolder) -> Iterator[str]:
     """List the vector's tensors, each with its size and root mean square."""
     yield "A data vector: the change in each weight of the model from training on this hospital's images."
-    if not path.is_file() or sha256_file(path) != entry.sha256:
+    if not is_file(path) or sha256_file(path) != entry.sha256:
         yield f"{path} is gone or holds another vector, so there are no numbers to show."
         return
     yield f"The file itself is {path} (safetensors)."

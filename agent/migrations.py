@@ -38,6 +38,7 @@ from datavector.release import CURRENT_LINK
 from datavector.utils.console import format_list
 from datavector.utils.fs import canonical_json, write_json
 from datavector.utils.names import normalize_name
+from datavector.utils.paths import exists, glob, is_dir
 
 logger = logging.getLogger(__name__)
 
@@ -55,7 +56,7 @@ def migrate(state: StateFolder) -> None:
         return
     delete_old_heads(state)
     discard_spooled_work(state.root)  # feature statistics, and vectors of base models that are retired now
-    for activations in state.training.glob("frozen-*.bin"):
+    for activations in glob(state.training, "frozen-*.bin"):
         activations.unlink()
     for name in ("frequencies.json", "runs.json"):
         (state.root / name).unlink(missing_ok=True)
@@ -73,13 +74,13 @@ def delete_old_heads(state: StateFolder) -> None:
     """
     releases = [*map(Path, state.release_folders())]
     exports = {Path(f"{release.resolve()}.local.onnx") for release in releases}
-    exports.update(*(link.parent.glob("*.local.onnx") for link in releases if link.name == CURRENT_LINK))
-    local_layers = [state.root / LOCAL_LAYERS_FILE, *state.retrainings.glob(f"*/{LOCAL_LAYERS_FILE}")]
+    exports.update(*(glob(link.parent, "*.local.onnx") for link in releases if link.name == CURRENT_LINK))
+    local_layers = [state.root / LOCAL_LAYERS_FILE, *glob(state.retrainings, f"*/{LOCAL_LAYERS_FILE}")]
     for path in (state.root / "local-heads", *local_layers, *exports):
         try:
-            if path.is_dir():
+            if is_dir(path):
                 shutil.rmtree(path)
-            elif path.exists():  # a read-only mount refuses even to unlink a missing file
+            elif exists(path):  # a read-only mount refuses even to unlink a missing file
                 path.unlink()
         except OSError as error:
             logger.warning(
@@ -307,7 +308,7 @@ def has_cached_only(records: Sequence[ImageRecord], input: Input, cache: Path) -
     preprocessing = [input.size, input.values, input.window, input.percentiles, input.fit]
     with suppress(OSError):
         images = [(path, frame, path.stat()) for record in records for path, frame in record.image_refs]
-        for index in cache.glob("*.json"):
+        for index in glob(cache, "*.json"):
             written_at = index.stat().st_mtime_ns
             for candidates in (images, [image for image in images if image[2].st_mtime_ns <= written_at]):
                 key = canonical_json(

@@ -18,6 +18,7 @@ from agent.transport.client import Client
 from agent.transport.removable_media import MediumContents, copy_from_medium, copy_to_medium, original_stem, scan
 from datavector.errors import ArtifactError, DataVectorError, Interrupted, Unreachable, UsageError
 from datavector.utils.console import ProgressCallback, print_line, progress
+from datavector.utils.paths import is_dir
 
 logger = logging.getLogger(__name__)
 
@@ -37,7 +38,7 @@ def relay_bundles(settings: AgentSettings, folder: Path) -> None:
             "these are the settings of a hospital without a connection",
             remedy="run `datavector relay` where the aggregator can be reached, with its address in the settings",
         )
-    if not folder.is_dir():
+    if not is_dir(folder):
         raise UsageError(f"{folder} is no folder", remedy="plug in the removable medium")
     contents = scan(folder)
     senders = {bundle.sender.hospital for bundle in contents.bundles if bundle.sender.hospital}

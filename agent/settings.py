@@ -21,6 +21,7 @@ from datavector.errors import UnknownSetting, UsageError
 from datavector.evaluation.patient_counts import MIN_CLASS_PATIENTS
 from datavector.labels import Classes
 from datavector.training.settings import TrainSettings
+from datavector.utils.paths import is_dir
 
 PREFIX = "DATAVECTOR_AGENT_"
 DEFAULT_MAX_GENERATION = 3
@@ -142,7 +143,7 @@ class Data(Section):
     @property
     def folder(self) -> Path:
         """The folder that contains all images."""
-        return self.root or (self.path if self.path.is_dir() else self.path.parent)
+        return self.root or (self.path if is_dir(self.path) else self.path.parent)
 
     def manifest_options(self, classes: Classes) -> ManifestOptions:
         """Build the options for reading the manifest, for a base model with these classes."""

@@ -45,6 +45,7 @@ from datavector.labels import Classes
 from datavector.release import CURRENT_LINK
 from datavector.release.personalised import PERSONALISED_FOLDER, SIGNER_FILE, is_personalised
 from datavector.training.disk_usage import TUNED_WEIGHTS_FILE
+from datavector.utils.paths import is_dir, is_file
 from datavector.wire.v1.exchange_pb2 import PolicyInfo, VectorInfo
 
 logger = logging.getLogger(__name__)
@@ -106,7 +107,7 @@ class StateFolder:
     @property
     def has_trained(self) -> bool:
         """Whether a training has begun here, or in the folder from whose backup this one is restored."""
-        return self.training.is_dir() or (self.training_history.is_file() and self.test_split_marker.is_file())
+        return is_dir(self.training) or (is_file(self.training_history) and is_file(self.test_split_marker))
 
     @property
     def serves_personalised_model(self) -> bool:
@@ -123,7 +124,7 @@ class StateFolder:
     def find_own_model(self, base: BaseModelFolder, vector: VectorInfo) -> Path | None:
         """Return the own model's file, if `vector` is of this base model. A retired one's training fitted a head."""
         path = self.tuned_weights if base.is_retired else self.own_model(vector.sha256)
-        return path if vector.base_digest == base.digest and path.is_file() else None
+        return path if vector.base_digest == base.digest and is_file(path) else None
 
     def read_announcement(self) -> VectorInfo:
         """Read the announcement of the first vector; an empty one if there is none."""
@@ -144,7 +145,7 @@ class StateFolder:
 
     def require_exists(self) -> None:
         """Raise UsageError if the folder is missing."""
-        if not self.root.is_dir():
+        if not is_dir(self.root):
             raise UsageError(
                 f"the state folder {self.root.absolute()} is no folder",
                 remedy="give the agent's own with --state or --config; if it is lost, make an empty one",

@@ -19,6 +19,7 @@ from datavector.artifacts.base_model import DIGEST_PATTERN
 from datavector.errors import DataVectorError, DiskFull, Interrupted, UsageError, rebuild_error
 from datavector.utils.console import format_count, format_list, print_line
 from datavector.utils.fs import claim_folder, is_empty_folder
+from datavector.utils.paths import exists
 from datavector.wire.v1.exchange_pb2 import WithdrawReply
 
 WITHDRAW_RETRY_SECONDS = 300  # long enough for an aggregator restart, short enough for a waiting person
@@ -81,7 +82,7 @@ def withdraw(
 def own_model_files(state: StateFolder) -> list[str]:
     """Return the files and folders that hold the hospital's own model."""
     paths = (state.vector, state.training, state.retrainings)
-    return [str(path) for path in paths if path.exists() and not is_empty_folder(path)]
+    return [str(path) for path in paths if exists(path) and not is_empty_folder(path)]
 
 
 def print_uses(settings: AgentSettings) -> None:

@@ -11,17 +11,18 @@ from agent.data.training_history import delivered_vectors
 from agent.state_folder import StateFolder
 from datavector.training.disk_usage import RESULT_FILE
 from datavector.utils.fs import sha256_file
+from datavector.utils.paths import glob, is_dir, is_file
 
 
 def delete_reports(state: StateFolder) -> None:
     """Delete what evaluations have left in the state folder: cached features and logits, and the local report."""
-    _delete([state.baselines, *state.root.glob(f"{state.page.stem}.*")])
+    _delete([state.baselines, *glob(state.root, f"{state.page.stem}.*")])
     delete_scratch_folders(state)
 
 
 def delete_scratch_folders(state: StateFolder) -> None:
     """Delete what a killed task has left: a release that may be revoked."""
-    _delete(filter(Path.is_dir, state.evaluation_folder.glob("*")))
+    _delete(filter(is_dir, glob(state.evaluation_folder, "*")))
 
 
 def delete_trainings(state: StateFolder) -> bool:
@@ -29,9 +30,9 @@ def delete_trainings(state: StateFolder) -> bool:
 
     RESULT_FILE is kept. It holds no image data, and the next training needs it to notice that the images have changed.
     """
-    paths = {*state.training.glob("*"), *state.retrainings.glob("*/training"), *state.retrainings.glob("*/vector.*")}
+    paths = {*glob(state.training, "*"), *glob(state.retrainings, "*/training"), *glob(state.retrainings, "*/vector.*")}
     paths.discard(state.training / RESULT_FILE)
-    if state.vector.is_file():
+    if is_file(state.vector):
         sha256 = sha256_file(state.vector)
         if sha256 in delivered_vectors(state):
             paths -= {state.tuned_weights, state.own_model(sha256)}
@@ -43,7 +44,7 @@ def delete_trainings(state: StateFolder) -> bool:
 
 def _delete(paths: Iterable[Path]) -> None:
     for path in [*paths]:
-        if path.is_dir():
+        if is_dir(path):
             shutil.rmtree(path)
         else:
             path.unlink(missing_ok=True)

@@ -55,6 +55,7 @@ from datavector.errors import DataVectorError, ImagesChanged, Interrupted
 from datavector.training.settings import TrainSettings
 from datavector.utils.console import format_count
 from datavector.utils.fs import atomic_write
+from datavector.utils.paths import exists
 
 logger = logging.getLogger(__name__)
 
@@ -338,7 +339,7 @@ class ConsentGuard:
             record_restart(state)
         if review.corrected_labels:
             Answers(state).note_corrected_labels(review.corrected_labels)
-        if not (state.manifest_marker.exists() or is_image_folder(self._data.path)):
+        if not (exists(state.manifest_marker) or is_image_folder(self._data.path)):
             with atomic_write(state.manifest_marker) as file:
                 file.write(b"While this file exists, the agent does not read its images without a manifest.\n")
         with editing_record(state) as patients, review.files.serving_headers():

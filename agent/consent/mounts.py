@@ -86,7 +86,7 @@ def warn_of_network_mount(data: Data) -> None:
     on reading the old data.
     """
     path = Path(os.path.realpath(data.path))
-    exports = (path, path.parent) if os.path.isfile(path) else (path,)  # noqa: PTH113  Path.is_file can raise
+    exports = (path, path.parent) if os.path.isfile(path) else (path,)  # noqa: PTH113  never raises
     for point, mount in _read_mounts().items():
         if point in exports and mount.file_system in NETWORK_TYPES:
             logger.warning(

@@ -45,6 +45,7 @@ from datavector.errors import DataError
 from datavector.labels import Classes
 from datavector.utils.console import format_count, format_list
 from datavector.utils.names import display_name
+from datavector.utils.paths import exists, is_dir
 
 # If less than this fraction of the earlier training images is left, the agent suspects an unmounted drive.
 MIN_REMAINING_FRACTION = 0.8
@@ -382,7 +383,7 @@ def read_index(
         digest_files = KnownFiles.load(state.known_files, read_only=True).digest_files
     options = replace(data.manifest_options(classes), digest_files=digest_files)
     try:
-        if not (state.manifest_marker.exists() and data.path.is_dir()):
+        if not (exists(state.manifest_marker) and is_dir(data.path)):
             return ImageDataset.read(data.path, options)
         if not is_image_folder(data.path):
             # Pass the manifest's path, not the folder's. If the manifest were deleted just now, reading the folder

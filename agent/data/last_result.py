@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.utils.fs import atomic_write
+from datavector.utils.paths import glob
 
 
 def cached_array(folder: Path, inputs: Iterable[NDArray[Any]], compute: Callable[[], FloatArray]) -> FloatArray:
@@ -24,7 +25,7 @@ def cached_array(folder: Path, inputs: Iterable[NDArray[Any]], compute: Callable
     path = folder / f"{key.hexdigest()}.npy"
     with suppress(OSError, ValueError, EOFError):
         return np.asarray(np.load(path))
-    for outdated in folder.glob("*.npy"):
+    for outdated in glob(folder, "*.npy"):
         outdated.unlink()
     result = compute()
     with atomic_write(path, mode=0o600) as file:

@@ -14,11 +14,12 @@ from datavector.data import ImageDataset, ImageRecord, sufficient_test_fraction
 from datavector.data.image_identity import KnownFiles, short_digest
 from datavector.data.linked_patients import join_patients, restore_patients, without_leaks
 from datavector.utils.console import format_count
+from datavector.utils.paths import is_file
 
 
 def is_evaluation_only(settings: AgentSettings) -> bool:
     """Whether the hospital only evaluates models: training is disabled, and its state folder has no trained vector."""
-    return not (settings.training.enabled or StateFolder(settings.state).vector.is_file())
+    return not (settings.training.enabled or is_file(StateFolder(settings.state).vector))
 
 
 def all_for_testing(images: ImageDataset) -> ImageDataset:

@@ -15,6 +15,7 @@ from agent.transport.disclosure_ledger import EntryKind
 from datavector.data import ImageDataset, ImageRecord, ImageRef
 from datavector.data.image_identity import short_digest
 from datavector.utils.fs import write_json
+from datavector.utils.paths import is_file
 from datavector.wire.v1.exchange_pb2 import PolicyInfo, VectorInfo
 
 logger = logging.getLogger(__name__)
@@ -239,12 +240,12 @@ def names_last_vector(policy: PolicyInfo) -> bool:
 def has_foreign_vector(state: StateFolder, policy: PolicyInfo) -> bool:
     """Whether the aggregator has a vector from this hospital that this agent has no record of."""
     if not names_last_vector(policy):
-        return bool(policy.last_sequence) and not (state.training_history.is_file() or state.announcement.is_file())
+        return bool(policy.last_sequence) and not (is_file(state.training_history) or is_file(state.announcement))
     if not policy.HasField("last_vector"):
         return False
     trained = TrainingHistory.read(state).trained
     was_sent = (policy.base_digest, policy.last_vector.sha256) in state.ledger.vectors()
-    return trained != policy.last_vector.sha256 and not (was_sent and (trained or state.announcement.is_file()))
+    return trained != policy.last_vector.sha256 and not (was_sent and (trained or is_file(state.announcement)))
 
 
 def _read_uses(digests: Set[str]) -> set[Use]:

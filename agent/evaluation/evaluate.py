@@ -48,6 +48,7 @@ from datavector.release.personalised import is_personalised, release_of
 from datavector.release.signature import Trust
 from datavector.training.device import choose_device
 from datavector.utils.console import format_count, print_line, progress, wide_console
+from datavector.utils.paths import is_dir
 
 CHOSEN_ON_TEST_SPLIT = (
     "This model's thresholds were chosen on its hospital's test split, and look too good on those patients. "
@@ -147,7 +148,7 @@ def _run_counterpart(model: Model, images: DecodedImages, settings: AgentSetting
     release = release_of(model.version)
     version = folder.served if model.version == release else release
     path = folder.root / version
-    if version == model.version or release_of(version) != release or not path.is_dir():
+    if version == model.version or release_of(version) != release or not is_dir(path):
         return None
     counterpart = Model.open(path, None, use_gpu=settings.training.device != "cpu")
     logits, is_ood, _ = run_release(counterpart, images)
@@ -195,7 +196,7 @@ def _select_images(
             return test, []
         return test, ["Some of them may have been used to train an earlier vector of this hospital."]
     validation = with_splits.subset("val")
-    if validation and StateFolder(settings.state).training.is_dir():
+    if validation and is_dir(StateFolder(settings.state).training):
         return validation, [f"These {unit}s have chosen the epoch of this hospital's own model."]
     return images, [f"There is no test split. These {unit}s may have been used in training."]
 

@@ -53,6 +53,7 @@ from datavector.labels import UNKNOWN, encode_labels, keep_classes
 from datavector.personalisation.overview import OWN_MODEL, RELEASE
 from datavector.release.graph.ood import OodDetector
 from datavector.training.inference import ModelOutputs, build_on_device, run_inference
+from datavector.utils.paths import glob
 from datavector.wire.causes import Cause
 from datavector.wire.evaluation_reports import write_evaluation
 from datavector.wire.names import EvaluationReport
@@ -333,7 +334,7 @@ def read_ood_detector(poll: PollReply, base: BaseModelFolder) -> OodDetector | N
 
 def fetch_weights(client: Client, poll: PollReply, target: Path) -> None:
     """Download the release's weights, after deleting partial downloads of other releases."""
-    for partial_file in target.parent.glob(".*.part"):
+    for partial_file in glob(target.parent, ".*.part"):
         if poll.weights.sha256[:16] not in partial_file.name:
             partial_file.unlink()
     client.fetch(poll.weights, target, weights_of=poll.version)

@@ -45,6 +45,7 @@ from datavector.release.rejections import read_rejection
 from datavector.release.schema import ReleaseInfo
 from datavector.utils.digest_cache import cached_sha256
 from datavector.utils.fs import canonical_json, write_json
+from datavector.utils.paths import is_dir
 
 logger = logging.getLogger(__name__)
 
@@ -133,7 +134,7 @@ def _download(agent: Agent, policy: str) -> Path:
     if not download.is_installed():
         verify = partial(verify_download, ca=agent.settings.tls.ca, report=logger.debug)
         download = download_release(agent, release, describe, folder_of, verify)
-        if download.folder.is_dir():
+        if is_dir(download.folder):
             download.update_folder()
         else:
             download.replace_folder()
@@ -166,7 +167,7 @@ def _choose_model(agent: Agent, phase: Phase, release: Path) -> tuple[str, str]:
     if not isinstance(phase, Participating):
         return release.name, "the agent has yet to read its images, or to deliver its vector"
     last = LastFit.read(agent.state)
-    is_installed = last.version.startswith(release.name) and release.with_name(last.version).is_dir()
+    is_installed = last.version.startswith(release.name) and is_dir(release.with_name(last.version))
     # The agent now works with another base model than the one that `release` was built on, so it cannot personalise
     # `release`. Keep the result of an earlier fit if there is one.
     if description["base"]["digest"] != phase.inputs.base.digest:

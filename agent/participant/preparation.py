@@ -26,6 +26,7 @@ from agent.training.time_window import unknown_zone
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.errors import DataError, TryAgain, Unreachable
 from datavector.utils.fs import write_json
+from datavector.utils.paths import is_dir, is_file
 from datavector.wire.v1.exchange_pb2 import PolicyInfo
 
 logger = logging.getLogger(__name__)
@@ -163,7 +164,7 @@ def find_current_policy(agent: Agent) -> tuple[PolicyInfo, str]:
       on how many images it was trained.
     """
     settings = agent.settings
-    is_restored = agent.state.training_history.is_file() and not agent.state.training.is_dir()
+    is_restored = is_file(agent.state.training_history) and not is_dir(agent.state.training)
     if is_restored:
         return preflight.check_aggregator(settings, agent.client)
     try:

@@ -54,6 +54,7 @@ from agent.transport.withdrawal_replay import DAY, HOUR
 from datavector.data import describe_training_minimum
 from datavector.errors import UnreadableData
 from datavector.utils.clock import monotonic
+from datavector.utils.paths import is_file
 from datavector.wire.causes import Cause
 from datavector.wire.poll_reply import PollReply
 from datavector.wire.v1.exchange_pb2 import AgentLimits, PolicyInfo, VectorInfo
@@ -139,7 +140,7 @@ class Participant:
         Once the folder has been used, the task runs even if `personalised_model` is turned off, because an inference
         server may still read the folder. The file `signer_certificate` is the sign that the folder has been used.
         """
-        if self.agent.settings.personalised_model or self.agent.state.signer_certificate.is_file():
+        if self.agent.settings.personalised_model or is_file(self.agent.state.signer_certificate):
             # Imported late, because it loads ONNX Runtime.
             from agent.participant.personalisation import follow_served_release
 
@@ -327,7 +328,7 @@ class Participant:
     def _stored_vector(self, inputs: TrainingInputs) -> VectorInfo:
         state = self.agent.state
         announcement = read_stored(state.announcement, VectorInfo())
-        if announcement is None or announcement.base_digest != inputs.base.digest or not state.vector.is_file():
+        if announcement is None or announcement.base_digest != inputs.base.digest or not is_file(state.vector):
             raise NotTrained(
                 "releases are not evaluated before this hospital has trained", remedy="run `datavector agent --once`"
             )

@@ -27,6 +27,7 @@ from datavector.data import ImageRecord
 from datavector.data.image_identity import ANY_INPUT, KnownFiles
 from datavector.data.index.patient_lookup import NO_FILE, indexed_forms, spelling_keys
 from datavector.release.personalised import is_personalised
+from datavector.utils.paths import exists, glob
 
 ALL_SETS = -1  # as a mask of `PatientRecord.sets`
 SPELLING_USED = "another spelling of the ID was used"
@@ -94,7 +95,7 @@ class PatientLookup:
         if not listing.error:
             record.note_absences(listing.records)
         self._history = listing.history or TrainingHistory.read(state)
-        stored = {folder.name for folder in state.personalised.glob("[!.]*") if is_personalised(folder.name)}
+        stored = {folder.name for folder in glob(state.personalised, "[!.]*") if is_personalised(folder.name)}
         fit_times = dict.fromkeys(stored, "") | {work.name: work.time for work in record.works if work.is_fit}
         self._fits = [Fit(name, time, name in stored) for name, time in fit_times.items()]
         self._unrecorded = {upload.sha256 for upload in self.uploads} | stored
@@ -124,7 +125,7 @@ class PatientLookup:
     def _find_doubts(self) -> Iterable[str]:
         record, state = self.record, self.state
         has_uploaded = any(not work.is_fit for work in record.works)
-        if has_uploaded and not state.ledger.path.exists():
+        if has_uploaded and not exists(state.ledger.path):
             record.add_gap(Gap.LOST_UPLOADS)
         yield from (GAPS[gap] for gap in record.gaps)
         if has_uploaded and not Roster.read(state).base:
@@ -203,7 +204,7 @@ class PatientLookup:
         """Whether the state folder may have one of these images decoded. Without any, each excluded image counts."""
         if not pixels:
             return self.listing.has_removals
-        return any(image in self._cached and image in self._owners for image in pixels) and self.state.images.exists()
+        return any(image in self._cached and image in self._owners for image in pixels) and exists(self.state.images)
 
     @cached_property
     def _cached(self) -> set[str]:

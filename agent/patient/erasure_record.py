@@ -10,6 +10,7 @@ from agent.state_folder import StateFolder
 from agent.uploads import Upload, is_listed_by
 from agent.withdrawal import own_model_files
 from datavector.utils.clock import utc_now
+from datavector.utils.paths import exists, is_dir
 
 OLDER_VERSIONS = "older versions with these uploads are revoked too, although the aggregator no longer lists them"
 UNLISTED = "no request lists an upload that has the patient, so run `datavector patient erase` again"
@@ -64,13 +65,11 @@ class ErasureRecord:
         fits = [fit for fit in finding.personalised_models if fit.uses or fit.time < request.requested]
         listed = [sha256 for _, sha256 in request.vectors]
         own_vector = state.read_announcement().sha256
-        is_own_vector_unknown = not own_vector and state.vector.exists()
+        is_own_vector_unknown = not own_vector and exists(state.vector)
         has_own_model = is_own_vector_unknown or own_vector in {*(upload.sha256 for upload in holders), *listed}
         own_files = own_model_files(state) if has_own_model else []
         is_received = bool(request.received or request.confirmed)
-        is_refit_due = not state.last_fit.exists() and any(
-            (state.personalised / name).is_dir() for name in request.models
-        )
+        is_refit_due = not exists(state.last_fit) and any(is_dir(state.personalised / name) for name in request.models)
         conditions = {
             **obstacles,
             UNSENT: not is_received,

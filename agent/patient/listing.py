@@ -17,6 +17,7 @@ from datavector.artifacts.base_model import BaseModelFolder
 from datavector.data import ImageDataset, ImageRecord
 from datavector.data.index.patient_lookup import find_other_unit, find_spelling_keys, list_left_out
 from datavector.errors import DataVectorError, NotReady
+from datavector.utils.paths import is_dir
 
 SPLITS = {"train": "in the training split", "val": "in the validation split", "test": "in the test split"}
 
@@ -59,7 +60,7 @@ class Listing:
         policy = last_policy(settings)
         base_digest = roster.base or (policy and policy.base_digest)
         try:
-            if not (base_digest and state.base(base_digest).is_dir()):
+            if not (base_digest and is_dir(state.base(base_digest))):
                 raise NotReady(f"{state.root} has no base model", remedy="give the agent's own --config, or start it")
             return listing._with_data(settings, roster, BaseModelFolder.load_description(state.base(base_digest)))
         except DataVectorError as error:

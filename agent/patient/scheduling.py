@@ -35,6 +35,7 @@ from datavector.errors import (
     UnreadableData,
 )
 from datavector.utils.clock import utc_now
+from datavector.utils.paths import exists
 from datavector.wire.poll_reply import vector_keys
 from datavector.wire.v1.exchange_pb2 import Account, Erasure, WithdrawReply
 
@@ -51,7 +52,7 @@ def keep_deadlines(agent: Agent) -> None:
         if utc_now() >= request.deadline:
             begin_withdrawal(state, request)
         refit_deadline = max(request.deadline, datetime.fromisoformat(request.requested) + MIN_REFIT_PERIOD)
-        if utc_now() > refit_deadline and not state.last_fit.exists():  # `patient erase` deletes that file
+        if utc_now() > refit_deadline and not exists(state.last_fit):  # `patient erase` deletes that file
             PersonalisedFolder(state.personalised).delete_models(request.models, f"the deadline of {request} has come")
     pending = [request for request in read_erasures(state.ledger) if request.awaits_aggregator]
     agent.withdrawal_replay.schedule_for({(request.name, request.deadline, request.withdrawn) for request in pending})

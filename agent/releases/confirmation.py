@@ -7,6 +7,7 @@ from pathlib import Path
 
 from datavector.release import CONFIRMATION_FILE
 from datavector.utils.fs import write_json
+from datavector.utils.paths import is_file
 
 CONFIRMATION_INTERVAL_SECONDS = 60  # between rewrites of the file
 _STARTED_AT = time.time()  # a starting server waits for its fetcher's first confirmation
@@ -15,7 +16,7 @@ _STARTED_AT = time.time()  # a starting server waits for its fetcher's first con
 def was_ever_confirmed(folder: Path) -> bool:
     """Return whether a poll is recorded. In a watched folder, the file begins as `claim_folder`'s empty one."""
     path = folder / CONFIRMATION_FILE
-    return path.is_file() and path.stat().st_size > 0
+    return is_file(path) and path.stat().st_size > 0
 
 
 def is_stale(folder: Path, max_days: float) -> bool:

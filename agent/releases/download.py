@@ -13,6 +13,7 @@ from datavector.errors import ArtifactError, NotFound, ProtocolError, ReleaseErr
 from datavector.release import CHECKSUMS_FILE, SIGNATURE_FILE
 from datavector.utils.console import progress
 from datavector.utils.fs import fsync, link_or_copy
+from datavector.utils.paths import exists, is_file
 from datavector.wire.v1.exchange_pb2 import DescribeReleaseReply, FileInfo
 
 logger = logging.getLogger(__name__)
@@ -119,7 +120,7 @@ class ReleaseDownload:
         """Stage the files that have not changed, so that `fetch` skips them."""
         for file in self.release.files:
             staged = safe_join(self._staging, file.name)
-            if not staged.exists() and self._has(file):
+            if not exists(staged) and self._has(file):
                 link_or_copy(safe_join(self.folder, file.name), staged)
 
     def fetch(self, client: Client, verify: Verify) -> None:
@@ -132,7 +133,7 @@ class ReleaseDownload:
             for target in sorted(targets, key=lambda path: targets[path].size):
                 client.fetch(targets[target], target, release=version, on_progress=on_progress)
         for path in self._staging.rglob("*"):
-            if path.is_file() and path not in targets:  # left by an interrupted download of another version
+            if is_file(path) and path not in targets:  # left by an interrupted download of another version
                 path.unlink()
         verify(self._staging)
 
@@ -140,7 +141,7 @@ class ReleaseDownload:
         """Install the fetched release instead of whichever the folder has."""
         old = self.folder.with_name(f".{self.folder.name}.old")
         shutil.rmtree(old, ignore_errors=True)
-        if self.folder.exists():
+        if exists(self.folder):
             self.folder.rename(old)
         self._staging.rename(self.folder)
         fsync(self.folder.parent)

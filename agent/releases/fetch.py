@@ -15,6 +15,7 @@ from datavector.errors import ReleaseError, UsageError
 from datavector.release import DESCRIPTION_FILE
 from datavector.release.checksums import compare_checksums
 from datavector.utils.console import print_line
+from datavector.utils.paths import is_dir, is_file
 
 logger = logging.getLogger(__name__)
 
@@ -53,11 +54,11 @@ def _require_replaceable(output: Path) -> None:
     """Raise UsageError unless `output` is absent, empty, or a release with no other files in it."""
     if output.is_mount():
         raise UsageError(f"{output} is a volume, and cannot be replaced", remedy=f"give a folder in it: {output}/model")
-    if output.is_file():
+    if is_file(output):
         unexpected: Sequence[str] = [output.name]
     else:
-        unexpected = sorted(path.relative_to(output).as_posix() for path in output.rglob("*") if not path.is_dir())
-        if (output / DESCRIPTION_FILE).is_file():
+        unexpected = sorted(path.relative_to(output).as_posix() for path in output.rglob("*") if not is_dir(path))
+        if is_file(output / DESCRIPTION_FILE):
             with suppress(ReleaseError):
                 unexpected = compare_checksums(output).extra
     if unexpected:

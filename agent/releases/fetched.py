@@ -10,11 +10,12 @@ from agent.state_folder import StateFolder
 from datavector.release import DESCRIPTION_FILE
 from datavector.release.rejections import read_rejection
 from datavector.utils.fs import write_json
+from datavector.utils.paths import is_file
 
 
 def register_release(state: StateFolder, release: Path) -> bool:
     """Tell the agent of a fetched release; False if no agent uses this state folder."""
-    if not state.ledger.path.is_file():
+    if not is_file(state.ledger.path):
         return False
     if str(release) not in (folders := state.release_folders()):
         write_json(state.releases, sorted([*folders, str(release)]), mode=0o600)

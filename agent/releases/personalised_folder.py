@@ -22,6 +22,7 @@ from datavector.release.lineage import read_description
 from datavector.release.personalised import is_personalised, release_of
 from datavector.release.rejections import REJECTED_FOLDER
 from datavector.utils.fs import locked, replace_symlink
+from datavector.utils.paths import glob, is_dir
 
 logger = logging.getLogger(__name__)
 
@@ -48,7 +49,7 @@ class PersonalisedFolder:
     def switch_to(self, version: str) -> None:
         """Serve a complete model, and delete all others but its release."""
         with locked(self._lock):
-            if not (self.root / version).is_dir():
+            if not is_dir(self.root / version):
                 raise TryAgain(f"{version} was removed meanwhile", remedy="the next release takes its place")
             replace_symlink(self.current, version)
         self._delete(lambda folder: folder.name not in (version, release_of(version)))
@@ -85,7 +86,7 @@ class PersonalisedFolder:
 
     def _folders(self) -> list[Path]:
         with suppress(PermissionError):  # a client may run beside another user's agent
-            folders = [path for path in self.root.glob("*") if path.is_dir() and not path.is_symlink()]
+            folders = [path for path in glob(self.root, "*") if is_dir(path) and not path.is_symlink()]
             return [folder for folder in folders if folder.name != REJECTED_FOLDER]
         return []
 

@@ -22,6 +22,7 @@ from datavector.release.graph.ensemble import Ensemble, Output
 from datavector.release.signature import write_signature
 from datavector.utils.console import progress
 from datavector.utils.digest_cache import cached_sha256
+from datavector.utils.paths import is_dir
 
 
 def run_cached(
@@ -61,7 +62,7 @@ def install_model(state: StateFolder, model: PersonalisedModel, require_valid: C
     with _staged(folder) as staging:
         write_personalised_model(staging, model)
         require_valid()
-        if not folder.is_dir():  # an equal model may be in use
+        if not is_dir(folder):  # an equal model may be in use
             staging.rename(folder)
     write_signature(folder, read_checksums(folder), certificate=state.signer_certificate, key=state.signer_key)
     return folder.name

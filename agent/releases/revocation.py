@@ -23,6 +23,7 @@ from agent.transport.offline_client import OfflineClient
 from datavector.errors import DataVectorError, UnreadableData
 from datavector.release import CURRENT_LINK
 from datavector.release.personalised import SIGNER_FILE
+from datavector.utils.paths import is_file
 from datavector.wire.v1.exchange_pb2 import PolicyInfo
 
 logger = logging.getLogger(__name__)
@@ -72,7 +73,7 @@ def _delete_from_served_folder(folder: Path, revoked: Collection[str]) -> None:
     """Take a revoked model away from the server that follows this folder. A fetched release has no link, and stays."""
     current = folder / CURRENT_LINK
     version = linked_version(current)
-    if (folder / SIGNER_FILE).is_file():
+    if is_file(folder / SIGNER_FILE):
         PersonalisedFolder(folder).delete_revoked(revoked)
     elif version in revoked:
         current.unlink()

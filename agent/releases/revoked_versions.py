@@ -9,12 +9,13 @@ from pathlib import Path
 
 from agent.state_folder import AGENT, StateFolder
 from datavector.release.personalised import release_of
+from datavector.utils.paths import exists, is_file
 
 
 def record_revoked(state: StateFolder, versions: Collection[str]) -> None:
     """Record them, if permitted. A folder that no agent has claimed stays as it is, or none could start there."""
     with suppress(OSError):
-        if (state.root / f".datavector-{AGENT}").exists():
+        if exists(state.root / f".datavector-{AGENT}"):
             for version in versions:
                 _marker(state, version).parent.mkdir(exist_ok=True)
                 _marker(state, version).touch()
@@ -28,7 +29,7 @@ def forget_revoked(state: StateFolder, version: str) -> None:
 
 def is_revoked(state: StateFolder, version: str) -> bool:
     """Whether a release, or the release of a personalised model, is known to be revoked."""
-    return _marker(state, version).is_file()
+    return is_file(_marker(state, version))
 
 
 def _marker(state: StateFolder, version: str) -> Path:

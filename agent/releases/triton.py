@@ -38,6 +38,7 @@ from datavector.release import (
 from datavector.release.triton_model import copy_for_triton
 from datavector.utils.console import format_list
 from datavector.utils.fs import atomic_write
+from datavector.utils.paths import glob, is_file
 
 logger = logging.getLogger(__name__)
 
@@ -79,7 +80,7 @@ class TritonCopy:
     @property
     def is_complete(self) -> bool:
         """False if copying was interrupted. The model file is written last."""
-        return self.model_file.is_file()
+        return is_file(self.model_file)
 
     def update_description(self, release: Path) -> None:
         """Copy `release.json` if it has changed, as its thresholds do with each evaluation."""
@@ -231,7 +232,7 @@ class Triton:
     def _copies(self) -> list[TritonCopy]:
         """List the managed releases in the repository, by ascending version number."""
         copies = {}
-        for path in self._models.glob(f"*/*/{DESCRIPTION_FILE}"):
+        for path in glob(self._models, f"*/*/{DESCRIPTION_FILE}"):
             with suppress(OSError, ValueError, KeyError, TypeError):
                 release = str(json.loads(path.read_bytes())["version"])
                 copies[int(path.parent.name), path] = TritonCopy(path.parent, release)
@@ -241,7 +242,7 @@ class Triton:
         """Copy a release in as its model's next version, with its out-of-distribution score as an extra output."""
         model = self._models / release.name.rpartition("-")[0]
         managed_folders = {copy.folder for copy in self._copies()}
-        if any(path.parent not in managed_folders for path in model.glob("[0-9]*/[!.]*")):
+        if any(path.parent not in managed_folders for path in glob(model, "[0-9]*/[!.]*")):
             raise TryAgain(f"{model} is somebody else's model", remedy="move it, or give it another name")
         copy = TritonCopy(model / str(max(_version_numbers(model), default=0) + 1), release.name)
         copy.update_description(release)  # first, to mark the folder as managed
@@ -320,7 +321,7 @@ class Triton:
 
 
 def _version_numbers(model: Path) -> list[int]:
-    return [int(path.name) for path in model.glob("*") if path.name.isdecimal()]
+    return [int(path.name) for path in glob(model, "*") if path.name.isdecimal()]
 
 
 def _parse_address(address: str) -> tuple[Callable[..., HTTPConnection], str]:
@@ -350,6 +351,6 @@ def _parse_header(header: str) -> dict[str, str]:
 
 def _copy_if_changed(source: Path, target: Path) -> None:
     content = source.read_bytes()
-    if not target.is_file() or target.read_bytes() != content:
+    if not is_file(target) or target.read_bytes() != content:
         with atomic_write(target) as file:
             file.write(content)

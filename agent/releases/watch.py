@@ -28,6 +28,7 @@ from datavector.release import CURRENT_LINK, DEFAULT_MAX_STALE_DAYS
 from datavector.release.personalised import SIGNER_FILE
 from datavector.utils.fs import claim_folder, replace_symlink
 from datavector.utils.log import configure_logging
+from datavector.utils.paths import is_dir, is_file
 from datavector.utils.prometheus import serve_metrics
 
 logger = logging.getLogger(__name__)
@@ -64,10 +65,10 @@ def watch_releases(
     require_connection(settings, "with `offline_dir` there is no --watch")
     output = output.resolve()
     output.mkdir(parents=True, exist_ok=True)
-    if triton is None and (output / MODELS).is_dir():
+    if triton is None and is_dir(output / MODELS):
         raise UsageError(f"{output / MODELS} is for a Triton", remedy="name it with --triton, or remove that folder")
     agents_folder = StateFolder(settings.state).personalised
-    is_agents_folder = output == agents_folder.resolve() or (output / SIGNER_FILE).is_file()
+    is_agents_folder = output == agents_folder.resolve() or is_file(output / SIGNER_FILE)
     if is_agents_folder and (newest or triton is not None):
         raise UsageError(f"only the agent puts models into {output}", remedy="for --newest or --triton, give another")
     if not is_agents_folder:
@@ -246,5 +247,5 @@ def _delete_releases_except(output: Path, *versions: str) -> None:
     partial_names = [staging_folder(output / version).name for version in versions if version]
     protected = {MODELS, "lost+found", *versions, *partial_names}
     for path in output.iterdir():
-        if path.is_dir() and not path.is_symlink() and path.name not in protected:
+        if is_dir(path) and not path.is_symlink() and path.name not in protected:
             shutil.rmtree(path)

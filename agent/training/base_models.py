@@ -7,6 +7,7 @@ from agent.transport.client import Client
 from datavector.artifacts.base_model import DIGEST_PATTERN, DISTRIBUTED_FILES, BaseModelFolder
 from datavector.errors import BaseModelError, ProtocolError
 from datavector.utils.fs import fsync, locked
+from datavector.utils.paths import is_dir
 from datavector.wire.v1.exchange_pb2 import PolicyInfo
 
 
@@ -37,7 +38,7 @@ def load_or_fetch_base(state: StateFolder, client: Client, policy: PolicyInfo) -
         try:
             return BaseModelFolder.load(folder, digest=digest), "cached"
         except BaseModelError as error:
-            source = f"fetched again, as {error.message}" if folder.is_dir() else "fetched"
+            source = f"fetched again, as {error.message}" if is_dir(folder) else "fetched"
         partial = folder.with_suffix(".partial")
         for file in policy.base_files:
             client.fetch(file, partial / file.name, base_digest=digest)

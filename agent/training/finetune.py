@@ -48,6 +48,7 @@ from datavector.labels import MIN_TRAINING_IMAGES, count_labels, keep_classes
 from datavector.training.disk_usage import RESULT_FILE
 from datavector.utils.console import format_count, format_list, progress
 from datavector.utils.fs import write_json
+from datavector.utils.paths import glob, is_file
 from datavector.wire.v1.exchange_pb2 import PolicyInfo, Training, VectorInfo
 
 if TYPE_CHECKING:
@@ -216,7 +217,7 @@ def train_and_subtract(
         )
     # 3. Subtract the start weights, add the noise, and write the vector.
     sha256 = write_vector(files.vector, base, result.tensors(base), read_vector_secret(agent.state))
-    if is_first_training and not files.own_model(sha256).is_file():
+    if is_first_training and not is_file(files.own_model(sha256)):
         _write_own_model(agent, base, result, labelled_images, files.own_model(sha256))
     samples = format_count(result.num_samples, base.classes.unit)
     size = format_count(files.vector.stat().st_size, "byte")
@@ -236,7 +237,7 @@ def _write_own_model(
     """Replace the own model by the trained weights, with a head that is fitted on the training `images`."""
     from datavector.training.head_init import fit_own_head
 
-    for earlier in path.parent.glob(OWN_MODEL_FILE.format("*")):
+    for earlier in glob(path.parent, OWN_MODEL_FILE.format("*")):
         earlier.unlink()
     head = fit_own_head(base, result.weights, images, agent.settings.training, stop=agent.stop)
     tensors = result.tensors(base) | head

@@ -26,6 +26,7 @@ from datavector.data import ImageDataset, WarningNote
 from datavector.errors import DataError, DiskFull
 from datavector.training.disk_usage import estimate_state_bytes
 from datavector.utils.console import format_count
+from datavector.utils.paths import is_file
 from datavector.wire.v1.exchange_pb2 import NextUpdate, PolicyInfo, VectorInfo
 
 REMOVED_IMAGES = (
@@ -102,7 +103,7 @@ def can_keep_roster(settings: AgentSettings, base: BaseModelFolder, policy: Poli
 def _is_current_vector(state: StateFolder, base: BaseModelFolder, policy: PolicyInfo, sha256: str) -> bool:
     is_withdrawn = (base.digest, sha256) in state.ledger.vectors(withdrawn=True)
     is_to_be_replaced = is_withdrawn or is_listed(state.ledger, base.digest, sha256)
-    return state.vector.is_file() and not (is_to_be_replaced or has_foreign_vector(state, policy))
+    return is_file(state.vector) and not (is_to_be_replaced or has_foreign_vector(state, policy))
 
 
 def _aggregator_has_vector(state: StateFolder, policy: PolicyInfo) -> bool:
@@ -202,7 +203,7 @@ def _split_and_check(
         return images, _check_for_training(settings, base, images)
     images.summary().raise_for_faults()
     # The hospital has too few images to train on, and has no vector, so all its images can be used to test releases.
-    if not state.vector.is_file():
+    if not is_file(state.vector):
         images = all_for_testing(images)
     _require_disk_space(state, base, images)
     return images, _with_notes(f"{format_count(len(images), unit)}: too few to train on.", images)

@@ -34,6 +34,7 @@ from datavector.release.card_fields import HOSPITAL_FIELDS, read_about
 from datavector.training.disk_usage import RETRAINING_COPIES, estimate_state_bytes
 from datavector.utils.console import format_count, format_list, print_line
 from datavector.utils.fs import claim_folder, translate_disk_full
+from datavector.utils.paths import is_dir, is_file
 from datavector.wire.v1.exchange_pb2 import PolicyInfo
 
 logger = logging.getLogger(__name__)
@@ -181,7 +182,7 @@ def check_state(settings: AgentSettings) -> str:
         if settings.state.stat().st_uid == os.geteuid():
             settings.state.chmod(0o700)  # the folder holds decoded patient images
         personalised = StateFolder(settings.state).personalised
-        if personalised.is_dir() and not os.access(personalised, os.W_OK):
+        if is_dir(personalised) and not os.access(personalised, os.W_OK):
             # A container runtime creates this folder as root if an inference server mounts it before it exists.
             # Recreate the empty folder, so that the agent can write to it.
             personalised.rmdir()
@@ -235,7 +236,7 @@ def check_disk(settings: AgentSettings, policy: PolicyInfo) -> str:
 
 def _size_on_disk(path: Path) -> int:
     """Return the size of a file, or of all files under a folder, in bytes; 0 if it does not exist."""
-    return sum(file.stat().st_size for file in (path, *path.rglob("*")) if file.is_file())
+    return sum(file.stat().st_size for file in (path, *path.rglob("*")) if is_file(file))
 
 
 def check_aggregator(settings: AgentSettings, client: Client) -> tuple[PolicyInfo, str]:

@@ -24,6 +24,7 @@ from agent.state_folder import StateFolder
 from agent.training.finetune import TrainingInputs, deliver, train_and_subtract
 from agent.training.time_window import must_wait
 from agent.transport.disclosure_ledger import EntryKind
+from datavector.utils.paths import glob
 from datavector.wire.poll_reply import RetrainingRequest
 from datavector.wire.v1.exchange_pb2 import VectorInfo
 
@@ -147,7 +148,7 @@ def _count_recent_retrainings(agent: Agent, announced: VectorInfo) -> int:
 
 def delete_retraining_files(agent: Agent, keep: Path | None = None) -> None:
     """Delete the folders of all retrainings, except `keep`."""
-    for folder in agent.state.retrainings.glob("*"):
+    for folder in glob(agent.state.retrainings, "*"):
         if folder != keep:
             # A folder that cannot be deleted now is tried again at the next call.
             shutil.rmtree(folder, ignore_errors=True)

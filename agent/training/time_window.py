@@ -8,6 +8,7 @@ from pathlib import Path
 from zoneinfo import TZPATH
 
 from agent.runtime import Agent
+from datavector.utils.paths import is_file
 
 
 def is_within_hours(hours: str, now: time | None = None) -> bool:
@@ -44,7 +45,7 @@ def unknown_zone() -> str:
     zone = os.environ.get("TZ", "").removeprefix(":")
     # A POSIX rule such as CET-1CEST is valid without a time zone file.
     is_posix_rule = re.match(r"(<[^>]+>|[A-Za-z]{3,})[+-]?\d", zone)
-    is_valid = zone in ("", "UTC") or is_posix_rule or any(Path(folder, zone).is_file() for folder in TZPATH)
+    is_valid = zone in ("", "UTC") or is_posix_rule or any(is_file(Path(folder, zone)) for folder in TZPATH)
     return "" if is_valid else zone
 
 

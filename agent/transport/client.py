@@ -23,6 +23,7 @@ from datavector.artifacts.base_model import BaseModelFolder
 from datavector.errors import ArtifactError, ProtocolError
 from datavector.utils.console import ProgressCallback
 from datavector.utils.fs import atomic_write, fsync, sha256_file, translate_disk_full
+from datavector.utils.paths import is_file
 from datavector.wire.names import (
     POLL,
     SUBMIT_EVALUATION,
@@ -166,7 +167,7 @@ class Client(Connection):
         target.parent.mkdir(parents=True, exist_ok=True)
         partial = target.with_name(f".{target.name}.{info.sha256[:16]}.part")
         # If a resumed download has the wrong checksum, try once more from the start.
-        for is_resumed in (partial.is_file(), False):
+        for is_resumed in (is_file(partial), False):
             with translate_disk_full(target, needed=info.size):
                 self.with_retries(lambda: self._fetch_remainder(request, info, partial, on_progress))
             sha256 = sha256_file(partial)
@@ -361,7 +362,7 @@ def _to_messages(vectors: Iterable[tuple[str, str]]) -> list[SentVector]:
 
 def is_up_to_date(path: Path, info: FileInfo) -> bool:
     """Whether `path` is the file that the aggregator announced."""
-    return path.is_file() and path.stat().st_size == info.size and sha256_file(path) == info.sha256
+    return is_file(path) and path.stat().st_size == info.size and sha256_file(path) == info.sha256
 
 
 def safe_join(folder: Path, name: str) -> Path:

@@ -45,6 +45,7 @@ from datavector.pki.certificate import (
 )
 from datavector.pki.reload import ReloadableCredentials
 from datavector.utils.fs import SHARED_MEMORY_DIR
+from datavector.utils.paths import is_dir
 from datavector.wire.error_status import error_from_status
 from datavector.wire.upload_chunks import MAX_MESSAGE_BYTES
 from datavector.wire.v1.exchange_pb2_grpc import ExchangeStub
@@ -474,7 +475,7 @@ class Connection:
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # the issuing CA is enough, as for gRPC
         context.minimum_version = ssl.TLSVersion.TLSv1_3
         # Python reads a key only from a file. If there is shared memory, the key is never written to a disk.
-        with tempfile.NamedTemporaryFile(dir=SHARED_MEMORY_DIR if SHARED_MEMORY_DIR.is_dir() else None) as pair:
+        with tempfile.NamedTemporaryFile(dir=SHARED_MEMORY_DIR if is_dir(SHARED_MEMORY_DIR) else None) as pair:
             pair.write(current.key + b"\n" + current.certificate)
             pair.flush()
             context.load_cert_chain(pair.name)

@@ -26,6 +26,7 @@ from datavector.errors import AlreadyWithdrawn, UnreadableData
 from datavector.utils.clock import is_within_last_day, utc_now
 from datavector.utils.disk_reserve import with_reserve
 from datavector.utils.fs import fsync, translate_disk_full
+from datavector.utils.paths import exists
 
 EntryState = Literal["sending", "written", "sent", "unconfirmed", "decided"]
 
@@ -345,7 +346,7 @@ class Ledger:
             self._write(entry)
 
     def _write(self, entry: Entry) -> None:
-        is_new_file = not self.path.exists()
+        is_new_file = not exists(self.path)
         self.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         with translate_disk_full(self.path):
             descriptor = os.open(self.path, os.O_RDWR | os.O_APPEND | os.O_CREAT, 0o600)

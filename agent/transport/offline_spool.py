@@ -52,6 +52,7 @@ from datavector.pki.sealed_bundle import (
 )
 from datavector.utils.console import format_list, print_line
 from datavector.utils.fs import atomic_write, fsync, locked, sha256_file, translate_disk_full, write_json
+from datavector.utils.paths import glob, is_dir, is_file
 from datavector.wire.error_status import error_from_refusal
 from datavector.wire.names import POLL, SUBMIT_EVALUATION, EvaluationReceipt, PollRequest, PollResponse
 from datavector.wire.offline_bundles import referenced_files, request_digest
@@ -162,14 +163,14 @@ class OfflineSpool:
 
     def discard(self, method: str) -> None:
         """Remove the pending calls of a method."""
-        for call in (self._root / "calls").glob(f"{method}-*"):
+        for call in glob(self._root / "calls", f"{method}-*"):
             shutil.rmtree(call)
 
     def query(self, method: str, request: Any) -> bytes | None:
         """Add a read-only query to all future bundles, and return its last reply, or None if there is none yet."""
         subject = self._subject(request)
         path = self._root / "asked" / f"{method}-{subject}"
-        if isinstance(request, PollRequest) and path.is_file():  # other commands may have fetched other versions
+        if isinstance(request, PollRequest) and is_file(path):  # other commands may have fetched other versions
             # `held` lists the downloaded releases, of which the reply names the revoked ones.
             earlier_versions = PollRequest.FromString(path.read_bytes()).held
             request.held.extend(sorted({*earlier_versions} - {*request.held})[-MAX_CARRIED_VERSIONS:])
@@ -186,7 +187,7 @@ class OfflineSpool:
             DataVectorError: the aggregator rejected the request. Except for a query, the stored reply is then deleted.
         """
         path = self._root / "replies" / f"{method}-{subject}"
-        if not path.is_file():
+        if not is_file(path):
             return None
         part = Part.FromString(path.read_bytes())
         if consume or (part.HasField("refusal") and method not in QUERIES):
@@ -198,9 +199,7 @@ class OfflineSpool:
     def ask_if_revoked(self, versions: Set[str]) -> None:
         """Name just these versions in the poll that every bundle repeats, and leave the rest of that poll as it is."""
         path = self._root / "asked" / f"{POLL}-{self._subject(self._poll_request)}"
-        request = PollRequest.FromString(
-            path.read_bytes() if path.is_file() else self._poll_request.SerializeToString()
-        )
+        request = PollRequest.FromString(path.read_bytes() if is_file(path) else self._poll_request.SerializeToString())
         if versions != {*request.held}:
             request.held[:] = sorted(versions)
             _write(path, request)
@@ -211,7 +210,7 @@ class OfflineSpool:
     def mark_handled(self, *fields: str) -> None:
         """Clear these fields of the stored poll reply, so that the agent does not act on them twice."""
         path = self._root / "replies" / f"{POLL}-{self._subject(self._poll_request)}"
-        if path.is_file():
+        if is_file(path):
             part = Part.FromString(path.read_bytes())
             reply = PollResponse.FromString(part.message)
             for field in fields:
@@ -230,7 +229,7 @@ class OfflineSpool:
     def file(self, sha256: str) -> Path | None:
         """Return the file with this digest, if a bundle has brought it."""
         path = self._root / "files" / sha256
-        return path if path.is_file() else None
+        return path if is_file(path) else None
 
     def has_aggregator_key(self) -> bool:
         """Whether a bundle from the aggregator has arrived, so that outgoing bundles can be encrypted for it."""
@@ -240,7 +239,7 @@ class OfflineSpool:
 
     def import_bundle(self) -> None:
         """Import the aggregator's newest bundle, if it is new. Unreadable bundles are logged and left in place."""
-        if not self._medium.is_dir():
+        if not is_dir(self._medium):
             raise UsageError(f"{self._medium} is no folder", remedy="plug in the removable medium, or make the folder")
         with locked(self._root / "lock"):
             self._import_newest()
@@ -286,7 +285,7 @@ class OfflineSpool:
         key = self._decryption_key(bundle)
         shutil.rmtree(staging, ignore_errors=True)
         staging.mkdir()
-        for old in (self._root / "replies").glob("PreviewWithdrawal-*"):
+        for old in glob(self._root / "replies", "PreviewWithdrawal-*"):
             old.unlink()
         for content in bundle.decrypt_parts(key):
             part = Part.FromString(content)
@@ -346,7 +345,7 @@ class OfflineSpool:
             return
         self._ledger.record_reply(part.call, accepted=rejection is None)
         call = self._root / "calls" / f"{part.method}-{part.call}"
-        if call.is_dir():
+        if is_dir(call):
             if request_type := REQUESTS.get(part.method):
                 subject = request_digest(request_type.FromString((call / f"{0:06}").read_bytes()))
                 _write(self._root / "replies" / f"{part.method}-{subject}", part)
@@ -362,7 +361,7 @@ class OfflineSpool:
         Raises:
             DataVectorError: the medium is gone, full or write-protected. All calls stay in the spool.
         """
-        if not self._medium.is_dir():
+        if not is_dir(self._medium):
             raise UsageError(
                 f"{self._medium} is gone, and no bundle is written", remedy="plug the medium in, and run this again"
             )
@@ -428,7 +427,7 @@ class OfflineSpool:
         release = DescribeReleaseRequest(policy=self._poll_request.policy)
         standard = {"Describe": DescribeRequest(), POLL: self._poll_request, "DescribeRelease": release}
         for method, request in standard.items():
-            if not (self._root / "asked" / f"{method}-{self._subject(request)}").is_file():
+            if not is_file(self._root / "asked" / f"{method}-{self._subject(request)}"):
                 self.query(method, request)
         oldest_first = sorted((self._root / "asked").iterdir(), key=lambda path: path.stat().st_mtime)
         for path in oldest_first[:-MAX_QUERIES]:
@@ -458,15 +457,15 @@ class OfflineSpool:
 
     def _stored_replies(self, method: str) -> list[Any]:
         """Parse the stored replies to a read-only method. A rejection gives an empty reply."""
-        parts = (Part.FromString(path.read_bytes()) for path in (self._root / "replies").glob(f"{method}-*"))
+        parts = (Part.FromString(path.read_bytes()) for path in glob(self._root / "replies", f"{method}-*"))
         return [QUERIES[method].FromString(part.message) for part in parts]
 
     def _base_model_files(self) -> set[str]:
-        return {sha256_file(file) for file in self._bases.glob("*/*") if file.is_file()}
+        return {sha256_file(file) for file in glob(self._bases, "*/*") if is_file(file)}
 
     def _read_state(self) -> _SpoolState:
         path = self._root / "post.json"
-        return _SpoolState.model_validate_json(path.read_bytes()) if path.is_file() else _SpoolState()
+        return _SpoolState.model_validate_json(path.read_bytes()) if is_file(path) else _SpoolState()
 
     def _write_state(self, state: _SpoolState) -> None:
         write_json(self._root / "post.json", state.model_dump(), mode=0o600)
@@ -475,11 +474,11 @@ class OfflineSpool:
 def discard_spooled_work(state: Path) -> None:
     """Delete the vectors and reports that wait in a state folder's spool, and what a killed agent has left of any."""
     root = state / SPOOL_FOLDER
-    if not root.is_dir():
+    if not is_dir(root):
         return
     with locked(root / "lock"):
-        calls = [call for call in root.glob("calls/*") if _method_of(call) in WORK]
-        for call in [*root.glob("half"), *calls]:
+        calls = [call for call in glob(root, "calls/*") if _method_of(call) in WORK]
+        for call in [*glob(root, "half"), *calls]:
             shutil.rmtree(call)
         (root / "leaving").unlink(missing_ok=True)
 

@@ -17,6 +17,7 @@ from datavector.errors import ArtifactError, CertificateError, DataVectorError, 
 from datavector.pki.certificate import HOSPITAL_NAME_PATTERN, parse_identity
 from datavector.pki.sealed_bundle import BundleHeader, read_bundle_header, try_load_certificates
 from datavector.utils.fs import atomic_write, translate_disk_full
+from datavector.utils.paths import is_file
 
 # from-HOSPITAL or to-HOSPITAL, at the start of a word, anywhere before ".letter".
 _BUNDLE_NAME = re.compile(rf"(?<![a-z0-9])(?:from|to)-{HOSPITAL_NAME_PATTERN.pattern}(?=.*\.letter)")
@@ -46,7 +47,7 @@ def scan(medium: Path) -> MediumContents:
     for path in paths:
         try:
             with _reading(path):
-                if not path.is_file():
+                if not is_file(path):
                     continue
                 if chain := try_load_certificates(path):
                     _add_certificate(contents, chain)
@@ -83,7 +84,7 @@ def copy_to_medium(source: Path, target: Path) -> None:
         try:
             _copy_atomically(source, target, size)
         except DiskFull:
-            if not target.is_file() or shutil.disk_usage(target.parent).free + target.stat().st_size < size:
+            if not is_file(target) or shutil.disk_usage(target.parent).free + target.stat().st_size < size:
                 raise
             target.unlink()  # no loss: a bundle repeats whatever has not been answered
             _copy_atomically(source, target, size)

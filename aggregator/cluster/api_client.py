@@ -23,6 +23,7 @@ from kubernetes.utils import quantity
 
 from aggregator.resources.common import API_VERSION, GROUP, Resource
 from datavector.errors import ApiConflict, ApiForbidden, ApiRejected, ApiUnavailable, ConfigError, ObjectMissing
+from datavector.utils.paths import is_file
 
 TIMEOUT = urllib3.Timeout(connect=5, read=30)
 LIST_PAGE_SIZE = 500
@@ -249,7 +250,7 @@ def _load_configuration() -> Configuration:
 
 
 def _current_namespace() -> str:
-    return _NAMESPACE_FILE.read_text(encoding="utf-8").strip() if _NAMESPACE_FILE.is_file() else "default"
+    return _NAMESPACE_FILE.read_text(encoding="utf-8").strip() if is_file(_NAMESPACE_FILE) else "default"
 
 
 def _parse_status(content: bytes) -> Object:

@@ -29,6 +29,7 @@ from aggregator.store.result_withdrawals import ResultWithdrawals
 from aggregator.store.updates import read_agents
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.release.lineage import has_thresholds, left_out_results, lowest_thresholds
+from datavector.utils.paths import is_file
 
 REPLAY_GRACE = timedelta(minutes=3)  # an idle agent polls once a minute, and retries after another minute
 
@@ -118,7 +119,7 @@ def _find_withdrawn_results(store: Store, versions: Collection[ModelVersion]) ->
         sent_at = None  # the file tells
         if status.phase is not Phase.READY:  # its files are deleted
             sent_at = int((status.ready_at or UNIX_EPOCH).timestamp() * 1e9)
-        elif store.weights(version.name).is_file():  # unlike one in the format datavector-release/2
+        elif is_file(store.weights(version.name)):  # unlike one in the format datavector-release/2
             hospitals |= store.evaluators(version.name)
         folder = f"versions/{version.name}/evaluations"
         if withdrawn := frozenset(name for name in hospitals if withdrawals.covers(f"{folder}/{name}.json", sent_at)):
@@ -170,7 +171,7 @@ def _read_policy_state(policy: MergePolicy, snapshot: Snapshot, store: Store) ->
     ready_names = [version.name for version in state.ready]
     reports = {version.name: report for version in state.pending if (report := store.report(version.name)) is not None}
     # A version in the format datavector-release/2 has no weights at this path, and evaluation files of other models.
-    evaluable = [name for name in ready_names if store.weights(name).is_file()]
+    evaluable = [name for name in ready_names if is_file(store.weights(name))]
     evaluation_results = {}
     if policy.spec.gate:
         for name in ready_names:
@@ -193,7 +194,7 @@ def _read_policy_state(policy: MergePolicy, snapshot: Snapshot, store: Store) ->
         evaluation_results=evaluation_results,
         other_bases=tuple(other for other in snapshot.bases.values() if other is not base),
         without_weights=frozenset(ready_names).difference(
-            name for name in evaluable if store.start_weights(name).is_file()
+            name for name in evaluable if is_file(store.start_weights(name))
         ),
         is_store_full=base is not None and not store.has_room(_bytes_for_next_version(base)),
     )

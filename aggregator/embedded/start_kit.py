@@ -33,6 +33,7 @@ from datavector.pki.certificate import AGGREGATOR, RELEASES, validate_name
 from datavector.pki.helm_values import LOOPBACK_NAMES, split_address
 from datavector.release.card_fields import MAX_STATEMENT_CHARS
 from datavector.utils.fs import atomic_write, is_empty_folder
+from datavector.utils.paths import exists, is_file
 
 CERTS = "certs"
 DEFAULT_MANIFEST = "images.csv"
@@ -64,7 +65,7 @@ class StartKit:
     def write_aggregator(self, base: Path, policy: Mapping[str, Any], listen: str) -> Path:
         """Write the aggregator's folder, and return the path of its settings."""
         folder = self.folder / AGGREGATOR
-        _copy(filter(Path.is_file, base.iterdir()), folder / "base")
+        _copy(filter(is_file, base.iterdir()), folder / "base")
         _copy([self.authority / "ca.crt", *self._key_pair(AGGREGATOR), *self._key_pair(RELEASES)], folder / CERTS)
         (folder / "policy.yaml").write_text(yaml.safe_dump(dict(policy), sort_keys=False), encoding="utf-8")
         settings: dict[str, Any] = {"store": "store", "policy": "policy.yaml", "base": "base", "listen": listen}
@@ -108,7 +109,7 @@ def write_start_kit(
         hospitals: each as NAME or NAME=IMAGES.
         name: the policy's name.
     """
-    if folder.exists() and not is_empty_folder(folder):
+    if exists(folder) and not is_empty_folder(folder):
         raise UsageError(f"{folder} exists, and is not an empty folder", remedy="give another folder with --output")
     host, port = split_address(address)
     validate_server_names([host])
@@ -141,7 +142,7 @@ def _parse_hospitals(arguments: Sequence[str], *, is_trial: bool) -> dict[str, s
         if hospital == CERTS or hospital in images_by_hospital:
             raise UsageError(f"the kit already has a folder {hospital!r}", remedy="give that hospital another name")
         if is_trial and images:
-            if not Path(images).exists():
+            if not exists(Path(images)):
                 raise UsageError(f"{images} does not exist", remedy=f"give the manifest or image folder of {hospital}")
             images = str(Path(images).absolute())
         if not images.isprintable():

@@ -27,14 +27,15 @@ from datavector.artifacts.base_model import BaseModelFolder
 from datavector.errors import DataVectorError, UsageError
 from datavector.status.certificate_expiry import CertificateExpiry
 from datavector.utils.console import wide_console
+from datavector.utils.paths import exists, is_file
 
 POLL_SECONDS = 1
 
 
 def read_resources(root: Path) -> View:
     """Read a store's resources, in the order in which they were recorded."""
-    has_registry = (root / REGISTRY_FILE).is_file()
-    if not has_registry and (not (root / VIEW_FILE).is_file() or (root / RESTORED_MARKER).exists()):
+    has_registry = is_file(root / REGISTRY_FILE)
+    if not has_registry and (not is_file(root / VIEW_FILE) or exists(root / RESTORED_MARKER)):
         remedy = (
             "give the `store` of aggregator.toml; a restored store has the file once its aggregator has started. "
             "In a cluster, give /store, and after a restore wait for the receiver to start"

@@ -36,6 +36,7 @@ from datavector.release.schema import Lineage
 from datavector.release.write import write_release
 from datavector.utils.cpu_memory import thread_map
 from datavector.utils.fs import sha256_file
+from datavector.utils.paths import is_file
 
 
 @dataclass(frozen=True)
@@ -66,7 +67,7 @@ class VersionBuilder:
             entry
             for entry in spec.inputs
             if not entry.is_inherited
-            or (entry.generation in generations and store.blob(entry.hospital, entry.digest).is_file())
+            or (entry.generation in generations and is_file(store.blob(entry.hospital, entry.digest)))
         ]
         files = thread_map(partial(_verified_input, store, expected_size=base.vector_layout.size), entries)
         vectors = {entry.data_vector: file for entry, file in zip(entries, files, strict=True)}
@@ -229,7 +230,7 @@ class VersionBuilder:
 def _require_start_weights(store: Store, start_version: str) -> Path:
     """Return the path of the weights that a version starts from."""
     weights = store.start_weights(start_version)
-    if not weights.is_file():
+    if not is_file(weights):
         raise FileNotFoundError(f"the weights of {start_version} are missing; they are rebuilt from its vectors")
     return weights
 
@@ -237,7 +238,7 @@ def _require_start_weights(store: Store, start_version: str) -> Path:
 def _verified_input(store: Store, entry: VersionInput, expected_size: int) -> MergeInput:
     """Return a vector's file after verifying its size in bytes and its digest."""
     path = store.blob(entry.hospital, entry.digest)
-    if not path.is_file() or path.stat().st_size != expected_size:
+    if not is_file(path) or path.stat().st_size != expected_size:
         # An OSError counts as transient, so the job is retried: the hospital may upload the file again.
         raise FileNotFoundError(
             f"the file of the vector {entry.data_vector} is lost; {entry.hospital!r} sends it again when its agent is "

@@ -18,6 +18,7 @@ from aggregator.store.result_withdrawals import ResultWithdrawals
 from aggregator.store.scheduled_withdrawals import ScheduledWithdrawal, read_scheduled
 from datavector.errors import DiskFull, ProtocolError, QuotaExceeded
 from datavector.utils.log import LogFields
+from datavector.utils.paths import glob
 from datavector.wire.v1.exchange_pb2 import Account, Erasure, SentResults, SentVector
 
 logger = logging.getLogger(__name__)
@@ -45,7 +46,7 @@ class Accounts:
             is_due = bool(erasure.withdrawn) or is_empty or request.is_due(utc_now())
             if request == earlier and (request.withdrawn_at or not is_due):
                 continue
-            if len([*self._store.root.glob(f"withdrawn/scheduled.{hospital}.*")]) >= MAX_REVISIONS:
+            if len(glob(self._store.root, f"withdrawn/scheduled.{hospital}.*")) >= MAX_REVISIONS:
                 raise QuotaExceeded(f"{hospital!r} has too many erasures", remedy="tell the aggregator's team")
             if is_due:
                 self._carry_out(request)

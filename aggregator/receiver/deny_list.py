@@ -8,6 +8,7 @@ from typing import NamedTuple
 from aggregator.store.deny_list import SERIAL_TAG, describe_invalid_lines, read_deny_list
 from datavector.errors import ConfigError, Denied
 from datavector.pki.certificate import CertificateReport
+from datavector.utils.paths import exists
 
 logger = logging.getLogger(__name__)
 
@@ -55,7 +56,7 @@ class DenyList:
         An invalid line could admit the caller that it was meant to deny.
         """
         self.reload()
-        if self.problem and self._path.exists():  # at startup, the receiver waits for a missing file
+        if self.problem and exists(self._path):  # at startup, the receiver waits for a missing file
             raise ConfigError(self.problem, remedy=f"correct {self._path}")
 
     def reload(self) -> bool:

@@ -47,6 +47,7 @@ from datavector.pki.sealed_bundle import (
 from datavector.release import SIGNATURE_FILE
 from datavector.release.signature import read_signature
 from datavector.utils.fs import translate_disk_full, write_json
+from datavector.utils.paths import glob, is_dir, is_file
 from datavector.wire.error_status import error_trailers, refusal_from_trailers
 from datavector.wire.names import POLL, SUBMIT_EVALUATION, PollRequest
 from datavector.wire.offline_bundles import referenced_files, request_digest
@@ -117,7 +118,7 @@ class BundleProcessor:
         self._store = store
         self._folder = store.root / "post"
         self._hospital_locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
-        for leftover in self._folder.glob("*/"):  # temporary folders of a killed receiver
+        for leftover in filter(is_dir, glob(self._folder, "*")):  # temporary folders of a killed receiver
             shutil.rmtree(leftover)
 
     async def handle(self, _: object, call: Call) -> None:
@@ -237,7 +238,7 @@ class BundleProcessor:
             Replaced: A newer bundle has arrived before. This one's withdrawals and uploads may be out of date.
         """
         path = self._state_path(hospital)
-        state = _ExchangeState.model_validate_json(path.read_bytes()) if path.is_file() else _ExchangeState()
+        state = _ExchangeState.model_validate_json(path.read_bytes()) if is_file(path) else _ExchangeState()
         if 0 < bundle.sequence < state.taken:
             raise Replaced(
                 f"{hospital} has written a newer bundle",

@@ -61,6 +61,7 @@ from datavector.errors import (
 from datavector.pki.certificate import AGGREGATOR, CertificateReport
 from datavector.status.certificate_expiry import CertificateExpiry
 from datavector.utils.digest_cache import cached_sha256
+from datavector.utils.paths import exists, is_file
 from datavector.wire.names import (
     POLL,
     SUBMIT_EVALUATION,
@@ -142,7 +143,7 @@ class Receiver:
         """Return the files that must exist before the receiver can start, and do not yet."""
         missing = [] if self.resources.is_loaded() else [self.store.root / VIEW_FILE]
         deny_list = self.settings.tls.deny_list
-        if deny_list and not deny_list.exists():
+        if deny_list and not exists(deny_list):
             missing.append(deny_list)
         return missing
 
@@ -331,14 +332,14 @@ class Receiver:
             case _:
                 files = {}
         path = files.get(request.file)
-        if path is None or not path.is_file():
+        if path is None or not is_file(path):
             raise NotFound(f"the requested model has no file {request.file!r}", remedy="fetch one of its listed files")
         return path
 
     def _release_files(self, version_name: str) -> dict[str, Path]:
         """Return the files of a Ready version's release, by relative path."""
         folder = self.store.release(self._require_available(version_name).name)
-        paths = sorted(path for path in folder.rglob("*") if path.is_file() and not path.name.startswith("."))
+        paths = sorted(path for path in folder.rglob("*") if is_file(path) and not path.name.startswith("."))
         return {path.relative_to(folder).as_posix(): path for path in paths}
 
     def _require_available(self, version_name: str) -> ModelVersion:

@@ -59,6 +59,7 @@ from datavector.labels import count_images
 from datavector.utils.clock import is_within_last_day
 from datavector.utils.digest_cache import cached_sha256
 from datavector.utils.fs import fsync, translate_disk_full, write_json
+from datavector.utils.paths import is_dir, is_file
 from datavector.wire.v1.exchange_pb2 import BeginUploadReply, VectorInfo, WithdrawRequest
 
 logger = logging.getLogger(__name__)
@@ -181,7 +182,7 @@ class Uploads:
             return BeginUploadReply(offset=stored.spec.artifact.size, committed=True, vector=stored.name)
         self._claim_upload_slot(vector)
         path = self._store.upload(*vector.blob_key) / PARTIAL_FILE
-        offset = path.stat().st_size if path.is_file() else 0
+        offset = path.stat().st_size if is_file(path) else 0
         remaining_bytes = vector.spec.artifact.size - offset
         if not self._store.has_room(remaining_bytes):
             raise DiskFull(path, needed=remaining_bytes)
@@ -312,7 +313,7 @@ class Uploads:
         is_intact = await asyncio.to_thread(_has_digest, blob, blob.name)
         # While the file was being hashed, another call may have recorded or withdrawn the vector.
         recorded = self._require_acceptable(vector)
-        if not is_intact or not blob.is_file():
+        if not is_intact or not is_file(blob):
             return None
         if recorded:
             return recorded
@@ -446,7 +447,7 @@ class Uploads:
         """
         stream.abort_handle.raise_if_aborted()
         blob = self._store.blob(*stream.vector.blob_key)
-        if not blob.parent.is_dir():
+        if not is_dir(blob.parent):
             blob.parent.mkdir()
             fsync(blob.parent.parent)
         path.rename(blob)

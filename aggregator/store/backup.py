@@ -71,6 +71,7 @@ from datavector.status.last_contacts import mark_denied
 from datavector.utils.clock import utc_now
 from datavector.utils.console import format_count, format_list, print_line, progress
 from datavector.utils.fs import atomic_write, is_empty_folder, locked, sha256_file, write_json
+from datavector.utils.paths import exists, glob, is_file
 
 logger = logging.getLogger(__name__)
 
@@ -214,7 +215,7 @@ class BackupRepository:
     def _recover_withdrawals(self, root: Path, previous: BackupManifest) -> None:
         """Copy withdrawals that only the target has back into the store, as after a rollback to a disk snapshot."""
         for path, entry in previous.withdrawals.items():
-            if not (root / path).exists():
+            if not exists(root / path):
                 if not self._download(root, path, entry):
                     (root / path).touch(0o600)  # the file name alone keeps the vector withdrawn
                 logger.warning(
@@ -450,7 +451,7 @@ class BackupRepository:
         with locked(root / BACKUP_LOCK_FILE, busy):
             if replace_unused:
                 (root / RESTORING_MARKER).touch()
-                for path in (root / STORE_MARKER, *root.glob(f"{REGISTRY_FILE}*")):
+                for path in (root / STORE_MARKER, *glob(root, f"{REGISTRY_FILE}*")):
                     path.unlink()
             _require_empty(root)  # another restore may have finished in the meantime
             lost_paths = self._download_all(root, files)
@@ -513,7 +514,7 @@ class BackupRepository:
     def _download(self, root: Path, path: str, entry: FileEntry) -> bool:
         """Download a file, unless the store has it. Return False if its blob is missing or damaged."""
         destination = root / path
-        if not (destination.is_file() and sha256_file(destination) == entry.sha256):
+        if not (is_file(destination) and sha256_file(destination) == entry.sha256):
             digest = hashlib.sha256()
             try:
                 with atomic_write(destination, mode=entry.mode) as file:
@@ -564,7 +565,7 @@ def _withdrawal_paths(root: Path) -> list[str]:
 def _read_store_lineage(root: Path) -> Lineage:
     lineage = Lineage()
     for pattern in reversed(RESOURCE_PATTERNS):  # the view comes last: a vector that has left the inbox is in it
-        for path in root.glob(pattern):
+        for path in glob(root, pattern):
             with suppress(OSError):
                 lineage.add_file(path.read_bytes())
     return lineage
@@ -588,7 +589,7 @@ def _without_withdrawn(
 def _consented_paths(root: Path) -> list[str]:
     """List the files to back up: no withdrawn data that the store has yet to delete, and no output of running Jobs."""
     # A Job writes its report last, so the walk finds all files of a version whose report was there before.
-    finished = {report.parent.name for report in root.glob("versions/*/report.json")}
+    finished = {report.parent.name for report in glob(root, "versions/*/report.json")}
     paths = [path for path in walk_store(root) if not is_obsolete(path)]
     lineage = _read_store_lineage(root)
     finished |= {version.name for version in lineage.versions if version.phase == Phase.READY}
@@ -666,7 +667,7 @@ def _ensure_store_id(root: Path) -> str:
 def _require_empty(root: Path) -> None:
     """Raise UsageError unless a folder is empty or missing, or holds only an interrupted restore."""
     ignored = ("lost+found", BACKUP_LOCK_FILE)
-    names = [path.name for path in root.glob("*") if path.name not in ignored and not is_empty_folder(path)]
+    names = [path.name for path in glob(root, "*") if path.name not in ignored and not is_empty_folder(path)]
     is_interrupted_restore = RESTORING_MARKER in names and STORE_MARKER not in names
     if names and not is_interrupted_restore:
         raise UsageError(f"{root} is not empty, and has {names[0]}", remedy="give an empty folder")
@@ -705,7 +706,7 @@ def restore(location: str, root: Path, *, at: datetime | None, if_empty: bool) -
         at: Restore the newest backup up to this time. None means the newest of all.
         if_empty: Succeed without restoring if the folder holds a store in use, or the target has no backup.
     """
-    if if_empty and (root / STORE_MARKER).exists():
+    if if_empty and exists(root / STORE_MARKER):
         try:
             if message := _replace_if_unused(BackupRepository(location), root, at):
                 return message
@@ -714,14 +715,14 @@ def restore(location: str, root: Path, *, at: datetime | None, if_empty: bool) -
             UsageError,
             ConfigError,
         ) as error:  # a bad target must not keep an existing store from starting
-            if not (root / STORE_MARKER).exists():
+            if not exists(root / STORE_MARKER):
                 raise
             logger.warning("%s", error.message)
         return f"{root} has a store already, and nothing is restored"
     try:
         return _report_restore(root, *BackupRepository(location).restore(root, at=at))
     except NoBackups:
-        if not if_empty or at or (root / RESTORING_MARKER).exists():
+        if not if_empty or at or exists(root / RESTORING_MARKER):
             raise
     target = open_target(location)
     if isinstance(target, FolderTarget):

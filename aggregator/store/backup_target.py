@@ -14,6 +14,7 @@ from typing import IO, Protocol
 
 from datavector.errors import TryAgain
 from datavector.utils.fs import IO_BLOCK_BYTES, fsync
+from datavector.utils.paths import glob
 
 TARGET_FOLDERS = ("files", "copies")
 
@@ -107,7 +108,7 @@ class FolderTarget:
 
     def remove_unfinished(self) -> None:
         with self._translate_errors():
-            for path in (*self.path.glob(f"files/{'[0-9a-f]' * 64}#*"), *self.path.glob("copies/*Z.json#*")):
+            for path in (*glob(self.path, f"files/{'[0-9a-f]' * 64}#*"), *glob(self.path, "copies/*Z.json#*")):
                 path.unlink(missing_ok=True)
 
     @contextmanager

@@ -17,6 +17,7 @@ from aggregator.store.files import Store, object_name
 from datavector.artifacts.base_model import BASE_DESCRIPTION_FILE, BASE_GRAPH_FILE, DISTRIBUTED_FILES, REFERENCE_FILE
 from datavector.errors import BaseModelError, DiskFull, StoreMissing, UsageError
 from datavector.utils.fs import IO_BLOCK_BYTES, locked, translate_disk_full
+from datavector.utils.paths import exists, glob, is_file
 
 MAX_ARCHIVE_MEMBERS = 10_000
 MAX_HEADER_BYTES = 1 << 20  # tarfile reads an extended header into memory
@@ -35,7 +36,7 @@ def import_base(source: Path, store: Path) -> str:
     """
     _require_store(store)
     base = Store(store).import_base(source)
-    if not (base.is_retired or (base.path / BASE_GRAPH_FILE).is_file()):
+    if not (base.is_retired or is_file(base.path / BASE_GRAPH_FILE)):
         raise BaseModelError(
             f"{source} has no {BASE_GRAPH_FILE}, without which nothing can be released",
             remedy=f"run `datavector base graph {source}` on a machine with torch, and import it again",
@@ -68,7 +69,7 @@ def import_archive(stream: IO[bytes], store: Path) -> str:
     staging = store / "bases" / ".import"
     staging.mkdir(0o700, exist_ok=True)
     with locked(staging / "lock"), translate_disk_full(store):
-        for leftover in staging.glob("stdin-*"):  # of a killed import
+        for leftover in glob(staging, "stdin-*"):  # of a killed import
             shutil.rmtree(leftover)
         with tempfile.TemporaryDirectory(dir=staging, prefix="stdin-") as folder:
             try:
@@ -124,7 +125,7 @@ def _unpack(stream: IO[bytes], folder: Path) -> None:
             if not member.isreg():
                 raise ValueError(f"{member.name!r} is not a regular file; tar -h follows links")
             parents.add(path.parent)
-            if len(parents) > 1 or (folder / path.name).exists():
+            if len(parents) > 1 or exists(folder / path.name):
                 raise ValueError(f"{member.name!r} belongs to a second base model")
             if path.name == BASE_DESCRIPTION_FILE and member.size > MAX_DESCRIPTION_BYTES:
                 raise ValueError(f"{member.name!r} has {member.size:,} bytes")
@@ -135,7 +136,7 @@ def _unpack(stream: IO[bytes], folder: Path) -> None:
     while content.read(IO_BLOCK_BYTES):  # gzip's checksum comes last, and the writer must not get SIGPIPE
         pass
     buffered.detach()  # otherwise the wrapper would close the caller's stream
-    if not (folder / BASE_DESCRIPTION_FILE).exists():
+    if not exists(folder / BASE_DESCRIPTION_FILE):
         raise ValueError(f"it has no {BASE_DESCRIPTION_FILE}")
 
 

@@ -17,6 +17,7 @@ from pathlib import Path
 from datavector.errors import UsageError
 from datavector.pki.certificate import HOSPITAL_NAME_PATTERN
 from datavector.utils.fs import atomic_write, fsync, read_text
+from datavector.utils.paths import glob, is_dir, is_file
 
 DENY_LIST_FILE = "denied"
 DENIALS_FOLDER = "denials"
@@ -86,7 +87,7 @@ def read_deny_list(path: Path) -> ParsedDenyList:
     size = path.stat().st_size
     if size > MAX_LIST_BYTES:
         raise ValueError(f"it has {size} bytes, and a list has at most {MAX_LIST_BYTES}")
-    if not size and (path.parent / DENIALS_FOLDER).is_dir():
+    if not size and is_dir(path.parent / DENIALS_FOLDER):
         raise ValueError("it is empty, and the operator never writes an empty one")
     return parse_deny_list(read_text(path))
 
@@ -197,7 +198,7 @@ def sync_deny_list(store: Path, deny_list: ParsedDenyList) -> frozenset[str]:
     """
     path = store / DENY_LIST_FILE
     folder = store / DENIALS_FOLDER
-    previous_entries = parse_deny_list(path.read_text(encoding="utf-8")).entries if path.is_file() else None
+    previous_entries = parse_deny_list(path.read_text(encoding="utf-8")).entries if is_file(path) else None
     if deny_list.invalid_lines and previous_entries is None and not any(folder.iterdir()):
         raise UsageError(describe_invalid_lines(deny_list.invalid_lines), remedy="correct the list")
     persisted = {denial.name for denial in folder.iterdir()}
@@ -211,7 +212,7 @@ def sync_deny_list(store: Path, deny_list: ParsedDenyList) -> frozenset[str]:
 
 def lift_denial(store: Path, entry: str) -> str:
     """Lift a denial whose entry has been removed from the list, and return a message for the user."""
-    denials = {path.name for path in (store / DENIALS_FOLDER).glob("*")} & parse_deny_list(entry).entries
+    denials = {path.name for path in glob(store / DENIALS_FOLDER, "*")} & parse_deny_list(entry).entries
     listed_entries = _read_listed_entries(store)
     if not denials:
         raise UsageError(
@@ -228,7 +229,7 @@ def lift_denial(store: Path, entry: str) -> str:
         )
     for denial in denials:
         (store / DENIALS_FOLDER / denial).unlink(missing_ok=True)
-    if not (store / DENY_LIST_FILE).is_file():
+    if not is_file(store / DENY_LIST_FILE):
         return f"{entry} is lifted, but ALL callers are denied while there is no list: see the condition Guarded"
     _write_deny_file(store, listed_entries)
     return f"{entry} is not denied any more"
@@ -246,17 +247,17 @@ def _read_listed_entries(store: Path) -> frozenset[str]:
 def discard_restored_copy(store: Path) -> None:
     """Remove the operator's copy of the list, but keep its denials. The receiver then waits for the current list."""
     path = store / DENY_LIST_FILE
-    if path.is_file() and UNLISTED_HEADER.encode() in path.read_bytes():  # a standalone aggregator's list has none
+    if is_file(path) and UNLISTED_HEADER.encode() in path.read_bytes():  # a standalone aggregator's list has none
         sync_deny_list(store, ParsedDenyList())
         path.unlink()
 
 
 def _write_deny_file(store: Path, listed_entries: frozenset[str]) -> frozenset[str]:
     """Write the file `denied` if its content changes. Return the entries that are denied but not listed."""
-    unlisted_entries = frozenset(path.name for path in (store / DENIALS_FOLDER).glob("*")) - listed_entries
+    unlisted_entries = frozenset(path.name for path in glob(store / DENIALS_FOLDER, "*")) - listed_entries
     text = "\n".join([*sorted(listed_entries), UNLISTED_HEADER, *sorted(unlisted_entries), ""])
     path = store / DENY_LIST_FILE
-    if not path.is_file() or path.read_text(encoding="utf-8") != text:
+    if not is_file(path) or path.read_text(encoding="utf-8") != text:
         with atomic_write(path, mode=0o600) as file:
             file.write(text.encode())
     return unlisted_entries

@@ -30,6 +30,7 @@ from datavector.artifacts.vector import vector_name
 from datavector.errors import UsageError
 from datavector.utils.disk_reserve import with_reserve
 from datavector.utils.fs import atomic_write, fsync, write_json
+from datavector.utils.paths import exists, glob, is_dir
 
 logger = logging.getLogger(__name__)
 
@@ -133,16 +134,16 @@ class Inbox:
     def files(self) -> set[Path]:
         """Return the files to poll for changes: vectors, withdrawals, and the marker of a mounted store."""
         return {
-            *self._inbox_folder.glob("*.json"),
-            *self._withdrawals_folder.glob("*.json"),
-            *self._withdrawals_folder.glob("results.*"),
-            *self._store.glob(REVISIONS),
-            *self._store.glob(STORE_MARKER),
+            *glob(self._inbox_folder, "*.json"),
+            *glob(self._withdrawals_folder, "*.json"),
+            *glob(self._withdrawals_folder, "results.*"),
+            *glob(self._store, REVISIONS),
+            *glob(self._store, STORE_MARKER),
         }
 
     def names(self) -> set[str]:
         """Return the names of the vectors in the inbox."""
-        return {path.stem for path in self._inbox_folder.glob("*.json")}
+        return {path.stem for path in glob(self._inbox_folder, "*.json")}
 
     def read(self, name: str) -> DataVector:
         return _parse_file(self._inbox_folder / f"{name}.json", DataVector.parse)
@@ -159,7 +160,7 @@ class Inbox:
 
         A damaged file still counts, and applies to every hospital.
         """
-        for path in self._withdrawals_folder.glob("*.json"):
+        for path in glob(self._withdrawals_folder, "*.json"):
             digest = f"sha256:{path.stem}"
             cached = self._withdrawn.get(digest)
             if cached is not None and not cached.only_said:
@@ -197,7 +198,7 @@ class Inbox:
 
     def withdrawals_mtime_ns(self) -> int:
         """Return a timestamp that changes whenever any process writes a withdrawal."""
-        return self._withdrawals_folder.stat().st_mtime_ns if self._withdrawals_folder.is_dir() else 0
+        return self._withdrawals_folder.stat().st_mtime_ns if is_dir(self._withdrawals_folder) else 0
 
     def withdraw(self, withdrawal: Withdrawal) -> None:
         if self._is_new(withdrawal.digest, unverified=withdrawal.only_said):
@@ -207,7 +208,7 @@ class Inbox:
     def rewrite_lost_withdrawals(self) -> None:
         """Write the withdrawals that have no file: scheduled ones, and those that a restore has lost."""
         for withdrawal in self._withdrawn.values():
-            if not self._withdrawal_path(withdrawal).exists():
+            if not exists(self._withdrawal_path(withdrawal)):
                 self._write_withdrawal(withdrawal)
 
     def _is_new(self, digest: str, *, unverified: bool) -> bool:

@@ -26,6 +26,7 @@ from aggregator.store.inbox import VIEW_FILE, Inbox, View, Withdrawal
 from datavector.errors import TryAgain, UsageError
 from datavector.utils.disk_reserve import release_reserve_if_full
 from datavector.utils.fs import fsync, write_json
+from datavector.utils.paths import glob, is_file
 from datavector.wire.causes import Cause
 
 logger = logging.getLogger(__name__)
@@ -51,7 +52,7 @@ def migrate(store: Store) -> None:
 def _migrate_guests(root: Path) -> None:
     """Record that former guests decline all work, so that no step waits for one that has not connected since."""
     refusals = dict.fromkeys(("trainingRefusal", "evaluationRefusal"), Cause.NOT_REJOINED.value)
-    for path in root.glob("agents/*.json"):
+    for path in glob(root, "agents/*.json"):
         with suppress(ValueError, KeyError, TypeError, AttributeError):  # a damaged file fills again as agents poll
             content = json.loads(path.read_bytes())
             for agent in content["hospitals"].values():
@@ -62,16 +63,16 @@ def _migrate_guests(root: Path) -> None:
 
 def _delete_obsolete_files(root: Path) -> None:
     """Delete feature statistics and guests' sums. Versions still list their senders, so withdrawals revoke those."""
-    for folder in [path for pattern in OBSOLETE_FOLDERS for path in root.glob(pattern)]:
+    for folder in [path for pattern in OBSOLETE_FOLDERS for path in glob(root, pattern)]:
         shutil.rmtree(folder)
         fsync(folder.parent)
-    for marker in root.glob("released/*.screening"):
+    for marker in glob(root, "released/*.screening"):
         marker.unlink()
 
 
 def _migrate_registry(path: Path) -> None:
     """Rewrite the resources of a standalone aggregator, in one transaction."""
-    if not path.is_file():
+    if not is_file(path):
         return
     import sqlite3  # a cluster's receiver does without it
 
@@ -104,10 +105,10 @@ def _migrate_view(root: Path) -> None:
 def _migrate_queued_vectors(root: Path) -> None:
     """Rewrite the inbox, and import `outbox/`, where the first release queued vectors and withdrawals."""
     inbox = Inbox(root)
-    for path in root.glob("inbox/*.json"):
+    for path in glob(root, "inbox/*.json"):
         with suppress(UsageError):  # the receiver reports a damaged one
             inbox.add(_parse_json(DataVector, path.read_bytes(), path))
-    for path in sorted(root.glob("outbox/*.json")):
+    for path in sorted(glob(root, "outbox/*.json")):
         vector = _parse_json(DataVector, path.read_bytes(), path)  # a damaged one may be a withdrawal
         if vector.has_consent:
             inbox.add(vector)

@@ -7,6 +7,7 @@ from pathlib import Path
 from aggregator.store.backup_layout import list_backups
 from aggregator.store.backup_target import FolderTarget, TargetError
 from datavector.errors import UsageError
+from datavector.utils.paths import exists
 
 FSTAB = Path("/etc/fstab")
 _REMEDY = "mount its disk, or choose another target; `datavector backup --new-target` uses the folder as it is"
@@ -29,8 +30,8 @@ def require_mounted(folder: FolderTarget, last_mount_point: str | None) -> None:
     if last_mount_point is None:
         return
     # An empty folder that is itself a mount point is a new disk or volume, which is fine.
-    if mount_point != folder.path and not (folder.path.exists() and list_backups(folder)):
-        state = "is empty" if folder.path.exists() else "is gone"
+    if mount_point != folder.path and not (exists(folder.path) and list_backups(folder)):
+        state = "is empty" if exists(folder.path) else "is gone"
         raise UsageError(f"{folder.name} {state}, but had backups", remedy=_REMEDY)
     if last_mount_point and mount_point in Path(last_mount_point).parents:
         raise UsageError(f"{folder.name} was on {last_mount_point}, which is not mounted now", remedy=_REMEDY)

@@ -25,6 +25,7 @@ from dataclasses import dataclass, field
 from aggregator.resources.version import ModelVersion
 from aggregator.store.files import RESTORED_MARKER, UNCONFIRMED_FOLDER, Store
 from datavector.utils.fs import atomic_write, fsync
+from datavector.utils.paths import exists, glob
 
 LAST_RESTORE_FILE = f"released/{RESTORED_MARKER}"
 
@@ -41,10 +42,10 @@ class RestoreHold:
 
     @classmethod
     def read(cls, store: Store) -> RestoreHold:
-        if (store.root / RESTORED_MARKER).exists():
+        if exists(store.root / RESTORED_MARKER):
             return cls(dict.fromkeys(store.hospitals(), frozenset()))
         marks = {}
-        for path in (store.root / UNCONFIRMED_FOLDER).glob("*"):
+        for path in glob(store.root / UNCONFIRMED_FOLDER, "*"):
             with suppress(FileNotFoundError):
                 marks[path.name] = frozenset(path.read_text(encoding="ascii", errors="replace").split())
         return cls(marks)
@@ -68,7 +69,7 @@ def describe_hold(hospitals: Set[str]) -> str:
 
 def mark_hospitals(store: Store) -> None:
     """Replace the file `restored`, if there is one, by a mark for each hospital and each vector."""
-    if not (store.root / RESTORED_MARKER).exists():
+    if not exists(store.root / RESTORED_MARKER):
         return
     with atomic_write(store.root / LAST_RESTORE_FILE, mode=0o600):
         pass

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from datavector.utils.disk_reserve import with_reserve
 from datavector.utils.fs import atomic_write
+from datavector.utils.paths import glob
 
 ALL_VERSIONS = ""
 DAY_NS = 86_400 * 10**9
@@ -24,7 +25,7 @@ class ResultWithdrawals:
     def __init__(self, store: Path) -> None:
         self._store = store
         self._times: dict[tuple[str, str], int] = {}
-        for path in store.glob("withdrawn/results.*"):
+        for path in glob(store, "withdrawn/results.*"):
             if match := _RECORD_NAME.fullmatch(path.name):
                 key = (match[1], match[2])
                 self._times[key] = max(self._times.get(key, 0), int(match[3]))
@@ -43,7 +44,7 @@ class ResultWithdrawals:
 
     def versions_with_results(self, hospital: str) -> dict[str, int]:
         """Return the versions of which the store has a hospital's results, not withdrawn, with the files' times."""
-        files = self._store.glob(f"versions/*/evaluations/{hospital}.json")
+        files = glob(self._store, f"versions/*/evaluations/{hospital}.json")
         times = {path.parents[1].name: _mtime_ns(path) for path in files}
         return {version: mtime for version, mtime in times.items() if mtime > self.last_time(hospital, version)}
 

@@ -23,6 +23,7 @@ from aggregator.resources.version import ModelVersion
 from aggregator.store.result_withdrawals import ResultWithdrawals
 from datavector.utils.disk_reserve import with_reserve
 from datavector.utils.fs import write_json
+from datavector.utils.paths import glob
 
 logger = logging.getLogger(__name__)
 
@@ -93,7 +94,7 @@ class ScheduledWithdrawal(FrozenModel):
 def read_scheduled(store: Path) -> list[ScheduledWithdrawal]:
     """Return all requests of all hospitals, oldest first. An agent repeats one whose revision is damaged."""
     requests: dict[tuple[str, str], ScheduledWithdrawal] = {}
-    for path in store.glob(REVISIONS):
+    for path in glob(store, REVISIONS):
         if revision := _read_revision(path, path.stat().st_size):
             key = revision.hospital, revision.name
             requests[key] = revision.combine(requests.get(key))

@@ -15,6 +15,7 @@ from datavector.inference.result_types import ClassificationResult
 from datavector.inference.results import file_result
 from datavector.release.signature import trust_in
 from datavector.utils.fs import user_path
+from datavector.utils.paths import is_dir
 
 
 class Release:
@@ -92,7 +93,7 @@ def load_release(
         'melanoma'
     """
     folder = user_path(path)
-    if not folder.is_dir():
+    if not is_dir(folder):
         raise UsageError(f"{folder} is not a folder", remedy="give the folder of a release, which holds release.json")
     trust = trust_in(ca, signer, unsigned=unsigned)
     return Release(*open_with_prevalence(folder, trust, user_path(prevalence) if prevalence else None))

@@ -24,6 +24,7 @@ from datavector.labels import LABEL_SEPARATOR, Classes, multilabel_classes
 from datavector.training.device import choose_device
 from datavector.training.settings import DeviceName
 from datavector.utils.console import print_line, progress
+from datavector.utils.paths import is_file
 
 
 def create_and_warm_start(
@@ -76,7 +77,7 @@ def _require_overwritable(output: Path) -> None:
     Any other finished base model passes this check. Callers detect one by its `graph.onnx`.
     """
     description = output / BASE_DESCRIPTION_FILE
-    if not description.is_file():
+    if not is_file(description):
         return
     text = description.read_text(encoding="utf-8", errors="replace")
     if not any(f'"{name}"' in text for name in READABLE_FORMATS if name != FIRST_FORMAT):

@@ -11,6 +11,7 @@ from datavector.backbones.efficientnet_lite import EFFICIENTNET_LITE0, needs_lit
 from datavector.base_creation.hub import Snapshot, open_snapshot
 from datavector.checkpoints import CHECKPOINT_SUFFIXES, Checkpoint, find_checkpoint_file, load_checkpoint, split_key
 from datavector.errors import ArtifactError, BaseModelError, UsageError
+from datavector.utils.paths import is_dir, is_file
 
 RANDOM_WEIGHTS = "random"  # the value of --weights that selects random initialisation
 DEFAULT_REPOSITORIES = {
@@ -95,9 +96,9 @@ def locate_weights(architecture: str, source: Path | str | None, licence: str = 
     if str(source) == RANDOM_WEIGHTS:
         return PretrainedWeights(None, Origin())
     path, key = split_key(source)
-    if path.is_file():
+    if is_file(path):
         return PretrainedWeights(path, Origin(_with_key(path.name, key), licence), key=key)
-    if path.is_dir():
+    if is_dir(path):
         return _read_folder(path, _with_key(path.name, key), licence, key)
     repository = REPOSITORY_PATTERN.fullmatch(str(source))
     if repository is None or path.name.endswith(CHECKPOINT_SUFFIXES):
@@ -139,18 +140,18 @@ def _read_normalisation(folder: Path) -> tuple[Channels, Channels] | None:
     file = folder / PREPROCESSOR_FILE
     fields = "image_mean and image_std"
     try:
-        if file.is_file():
+        if is_file(file):
             preprocessor = json.loads(file.read_bytes())
             return _three_channels(preprocessor["image_mean"]), _three_channels(preprocessor["image_std"])
         file = folder / CONFIG_FILE
         fields = "pretrained_cfg.mean and pretrained_cfg.std"
-        config = json.loads(file.read_bytes()) if file.is_file() else {}
+        config = json.loads(file.read_bytes()) if is_file(file) else {}
         timm_config = config.get("pretrained_cfg", config)  # before timm 0.9, the fields were at the top level
         if "mean" in timm_config:
             return _three_channels(timm_config["mean"]), _three_channels(timm_config["std"])
         file = folder / OPEN_CLIP_FILE
         fields = "preprocess_cfg.mean and preprocess_cfg.std"
-        if file.is_file():
+        if is_file(file):
             preprocess_cfg = OPEN_CLIP_NORMALISATION | json.loads(file.read_bytes()).get("preprocess_cfg", {})
             return _three_channels(preprocess_cfg["mean"]), _three_channels(preprocess_cfg["std"])
     except (ValueError, TypeError, KeyError, IndexError, AttributeError) as error:
@@ -169,7 +170,7 @@ def _three_channels(values: list[Any]) -> Channels:
 
 def _read_licence(model_card: Path) -> str:
     """Return the licence in a model card's front matter: `license`, or `license_name` if that is "other"."""
-    text = model_card.read_text(encoding="utf-8", errors="replace") if model_card.is_file() else ""
+    text = model_card.read_text(encoding="utf-8", errors="replace") if is_file(model_card) else ""
     fields: dict[str, str] = dict(re.findall(r"""^(license|license_name): *["']?([^\s"']+)""", text, re.MULTILINE))
     return fields.get("license_name") or fields.get("license", "")
 

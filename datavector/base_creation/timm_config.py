@@ -10,6 +10,7 @@ from datavector.artifacts.timm_spec import ModelArguments
 from datavector.backbones.timm_arguments import MLP_LAYER, NORM_EPS, require_allowed
 from datavector.base_creation.pretrained import CONFIG_FILE, OPEN_CLIP_FILE
 from datavector.errors import BaseModelError, UsageError
+from datavector.utils.paths import is_file
 
 # Arguments that do not affect the features at a fixed input size.
 IGNORED_ARGUMENTS = frozenset(
@@ -71,7 +72,7 @@ def read_model_config(folder: Path) -> ModelConfig:
 
 
 def _read_file(file: Path, parse: Callable[[Mapping[str, Any]], ModelConfig]) -> ModelConfig:
-    if not file.is_file():
+    if not is_file(file):
         return ModelConfig()
     try:
         config = parse(json.loads(file.read_bytes()))

@@ -6,6 +6,7 @@ from pathlib import Path
 
 from datavector.errors import ArtifactError
 from datavector.utils.console import format_list
+from datavector.utils.paths import exists, is_dir, is_file
 
 INDEX_SUFFIX = ".index.json"
 CHECKPOINT_SUFFIXES = (".safetensors", ".pth", ".pt", ".bin", ".ckpt", ".pth.tar")
@@ -26,19 +27,19 @@ def split_key(source: str | Path) -> tuple[Path, str]:
     """Split `FILE#KEY` into the path and the key. The key is "" if there is none, or if `#` is part of a file name."""
     path = Path(source)
     name, _, key = path.name.rpartition("#")
-    if not name or path.exists():
+    if not name or exists(path):
         return path, ""
     return path.with_name(name), key
 
 
 def find_checkpoint_file(path: Path) -> Path:
     """Return the checkpoint file or shard index in a folder, or `path` itself if it is a file."""
-    if path.is_file():
+    if is_file(path):
         return path
-    if not path.is_dir():
-        problem = "is not a regular file" if path.exists() else "does not exist"
+    if not is_dir(path):
+        problem = "is not a regular file" if exists(path) else "does not exist"
         raise ArtifactError(f"{path} {problem}", remedy=ACCEPTED_PATHS)
-    return path / choose_checkpoint_name([file.name for file in path.iterdir() if file.is_file()], str(path))
+    return path / choose_checkpoint_name([file.name for file in path.iterdir() if is_file(file)], str(path))
 
 
 def choose_checkpoint_name(names: Collection[str], location: str) -> str:
@@ -74,7 +75,7 @@ def list_shard_names(index: Path) -> set[str]:
 def read_shard_index(index: Path) -> dict[str, Path]:
     """Return the shard file of each tensor, by the tensor's name. All shards must exist."""
     shards = _parse_shard_index(index)
-    missing = sorted(shard.name for shard in set(shards.values()) if not shard.is_file())
+    missing = sorted(shard.name for shard in set(shards.values()) if not is_file(shard))
     if missing:
         raise ArtifactError(
             f"{index} lists shards that are missing: {format_list(missing)}",

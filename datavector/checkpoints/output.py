@@ -17,6 +17,7 @@ from datavector.checkpoints.locate import STANDARD_FILES, choose_checkpoint_name
 from datavector.errors import ArtifactError, UsageError
 from datavector.utils.extras import requires_extra
 from datavector.utils.fs import atomic_write, write_at
+from datavector.utils.paths import exists, is_dir, is_file
 
 PYTORCH_SUFFIXES = (".pt", ".pth", ".bin", ".ckpt", ".pth.tar", ".pt.tar")
 UNSUPPORTED_SUFFIXES = (".onnx", ".npz", ".npy", ".h5", ".keras", ".gguf", ".pkl", ".json", ".zip")
@@ -75,25 +76,25 @@ def require_not_an_input(output: Path, inputs: Iterable[Path]) -> None:
     """Raise UsageError if writing `output` would change what one of the inputs loads as, also through a link."""
     for source in inputs:
         path, _ = split_key(source)
-        is_input_file = output.exists() and any(output.samefile(file) for file in _input_files(path))
+        is_input_file = exists(output) and any(output.samefile(file) for file in _input_files(path))
         if is_input_file or _would_take_precedence(output, path):
             raise UsageError(f"the output {output} would replace the input {source}", remedy="give another output file")
 
 
 def _would_take_precedence(output: Path, folder: Path) -> bool:
     """Return True if `output` would become the checkpoint of `folder`, as model.safetensors does beside shards."""
-    if output.name not in STANDARD_FILES or (folder / BASE_DESCRIPTION_FILE).is_file():
+    if output.name not in STANDARD_FILES or is_file(folder / BASE_DESCRIPTION_FILE):
         return False
-    if not (output.parent.is_dir() and folder.is_dir() and output.parent.samefile(folder)):
+    if not (is_dir(output.parent) and is_dir(folder) and output.parent.samefile(folder)):
         return False
     return choose_checkpoint_name([output.name, find_checkpoint_file(folder).name], str(folder)) == output.name
 
 
 def _input_files(path: Path) -> list[Path]:
     """Return the existing files of a base model, a checkpoint with its shards, or a data vector."""
-    if (path / BASE_DESCRIPTION_FILE).is_file():
-        return [file for file in (path / BASE_DESCRIPTION_FILE, path / BASE_WEIGHTS_FILE) if file.exists()]
-    if not path.exists():
+    if is_file(path / BASE_DESCRIPTION_FILE):
+        return [file for file in (path / BASE_DESCRIPTION_FILE, path / BASE_WEIGHTS_FILE) if exists(file)]
+    if not exists(path):
         return []
     file = find_checkpoint_file(path)
     return [file, *read_shard_index(file).values()] if file.suffix == ".json" else [file]
@@ -106,7 +107,7 @@ def safetensors_target(output: Path) -> Iterator[Path]:
     Raises:
         UsageError: `output` cannot be written in the format that its name implies. Raised before the block runs.
     """
-    if output.is_dir():
+    if is_dir(output):
         raise UsageError(f"{output} is a folder", remedy=f"give a file, such as {output / 'model.safetensors'}")
     if output.name.lower().endswith(UNSUPPORTED_SUFFIXES):
         raise UsageError(f"{output}: cannot write a {output.suffix} file", remedy="give a .safetensors or .pth file")

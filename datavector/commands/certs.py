@@ -10,6 +10,7 @@ import typer
 
 from datavector.commands.groups import OutputOption, certs_app
 from datavector.errors import UsageError
+from datavector.utils.paths import exists, is_file
 
 ServerNamesOption = Annotated[
     list[str] | None, typer.Option("--server-name", help="DNS name or IP address of the aggregator; may be repeated.")
@@ -89,7 +90,7 @@ def certs_sign(
     from datavector.utils.fs import atomic_write, sha256_file
 
     aggregator = authority / "aggregator.crt"
-    names = server_names(aggregator) if aggregator.is_file() else []
+    names = server_names(aggregator) if is_file(aggregator) else []
     values = AgentValues(hospital, address or default_address(names), image, policy)
     if fingerprint is not None:
         require_fingerprint(request, fingerprint)
@@ -98,7 +99,7 @@ def certs_sign(
     typer.echo(f"the request's fingerprint: {sha256_file(request)}")
 
     values_file = certificate.with_suffix(".yaml")
-    if address or image or policy or not values_file.exists():
+    if address or image or policy or not exists(values_file):
         with atomic_write(values_file) as file:
             file.write(values.as_yaml().encode())
         shown_address = values.address or "the address that you add there"
@@ -135,7 +136,7 @@ def certs_issue(
     names: list[str] = []
     if aggregator:
         previous = authority / "aggregator.crt"
-        previous_names = ca.server_names(previous) if previous.is_file() or not server_name else []
+        previous_names = ca.server_names(previous) if is_file(previous) or not server_name else []
         names = _combine_names(previous_names, server_name)
     certificate = ca.issue(authority, role, name, server_names=names, days=days)
 

@@ -10,6 +10,7 @@ from datavector.commands.groups import START_PANEL, DeviceOption, OutputOption, 
 from datavector.commands.table_options import EncodingOption, IgnoreColumnOption, IgnoreSheetOption, table_options
 from datavector.errors import DataVectorError
 from datavector.utils.choices import STORED_PIXEL_TYPES, PixelTypeChoice
+from datavector.utils.paths import glob
 
 
 @app.command(rich_help_panel=START_PANEL)
@@ -73,6 +74,6 @@ def demo(
     try:
         run_demo(options, user_images)
     except DataVectorError, OSError:
-        if any(output.glob("*")):
+        if any(glob(output, "*")):
             typer.echo(f"The demo does not resume: remove {output} before you run it again.", err=True)
         raise

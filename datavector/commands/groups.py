@@ -12,6 +12,7 @@ import typer
 from datavector.commands.help_types import GroupWithPlainTypes
 from datavector.errors import UsageError
 from datavector.utils.choices import TaskChoice
+from datavector.utils.paths import is_file
 
 if TYPE_CHECKING:
     from datavector.release.signature import Trust
@@ -124,7 +125,7 @@ def resolve_trust(source: Path, ca: Path | None, signer: Path | None, unsigned: 
 
     if unsigned:
         typer.echo("unsigned: the signature of this release is not verified", err=True)
-    elif is_signed_by_agent(source) or (source / SIGNER_FILE).is_file():
+    elif is_signed_by_agent(source) or is_file(source / SIGNER_FILE):
         return Signers(ca, signer)  # if that names nobody, the load asks for --signer, not for --ca
     return trust_in(ca, signer, unsigned=unsigned)
 

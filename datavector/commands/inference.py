@@ -20,6 +20,7 @@ from datavector.commands.groups import (
 )
 from datavector.errors import DataError, ReleaseError, UsageError
 from datavector.release.current_link import find_release
+from datavector.utils.paths import is_dir
 
 ReleaseArgument = Annotated[Path, typer.Argument(help="A release folder, or one with the link `current`.")]
 
@@ -155,9 +156,9 @@ def results(
     from datavector.config import load_settings
     from datavector.release.personalised import release_of
 
-    if revoke and (source.is_dir() or not version):
+    if revoke and (is_dir(source) or not version):
         raise UsageError("--revoke needs the settings file of the DICOM listener, and --version", remedy="give both")
-    settings = None if source.is_dir() else load_settings(ArchiveSettings, source, {}, prefix=PACS_ENV_PREFIX)
+    settings = None if is_dir(source) else load_settings(ArchiveSettings, source, {}, prefix=PACS_ENV_PREFIX)
     if revoke and settings:
         from datavector.apps.pacs.revoke import revoke as revoke_in_pacs
 

@@ -36,6 +36,7 @@ from datavector.commands.table_options import EncodingOption, IgnoreColumnOption
 from datavector.errors import UsageError
 from datavector.utils.choices import STORED_FLIPS, STORED_PIXEL_TYPES, FlipChoice, PixelTypeChoice, ResizeChoice
 from datavector.utils.console import format_count
+from datavector.utils.paths import is_file
 
 if TYPE_CHECKING:
     from datavector.artifacts.base_model import BaseModelFolder
@@ -188,7 +189,7 @@ def base_upgrade(
 def _require_no_base_model(output: Path) -> None:
     from datavector.artifacts.base_model import BASE_GRAPH_FILE
 
-    if (output / BASE_GRAPH_FILE).is_file():
+    if is_file(output / BASE_GRAPH_FILE):
         raise UsageError(f"{output} holds a base model already", remedy="give another folder, or remove this one")
 
 

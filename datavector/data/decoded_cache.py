@@ -30,6 +30,7 @@ from datavector.data.records import ImageId, ImageRef
 from datavector.errors import DataErrorCode, ImagesChanged, UnreadableData
 from datavector.utils.console import ProgressCallback
 from datavector.utils.fs import atomic_write, canonical_json, translate_disk_full
+from datavector.utils.paths import exists, glob
 
 CHECKPOINT_INTERVAL_IMAGES = 1024  # decoded images, after which progress is saved
 ERASED = "erased"  # the key of a row that is overwritten with zeros
@@ -136,7 +137,7 @@ class DecodedCache:
         settings = [input.size, input.values, input.window, input.percentiles, input.fit]
         self._preprocessing = canonical_json(settings).decode()
         self._entries = list[_Entry]()
-        for path in sorted(folder.glob("*.pixels")):
+        for path in sorted(glob(folder, "*.pixels")):
             with suppress(FileNotFoundError, ValidationError):
                 index = _Index.model_validate_json(path.with_suffix(".json").read_bytes())
                 if index.preprocessing == self._preprocessing:
@@ -195,7 +196,7 @@ class DecodedCache:
                 used.append(entry)
                 lacking -= provided
         needed = {path for entry in used for path in (entry.path, entry.index_path)}
-        return sorted(path for path in {*self._folder.glob("*")} - needed if _CACHE_FILE_NAME.fullmatch(path.name))
+        return sorted(path for path in {*glob(self._folder, "*")} - needed if _CACHE_FILE_NAME.fullmatch(path.name))
 
     def prune(self, splits: Sequence[Sequence[str]]) -> None:
         """Delete the pixels of every image that is in none of these lists of keys.
@@ -204,7 +205,7 @@ class DecodedCache:
         """
         for path in self.unused_files(splits):
             path.unlink()
-        self._entries = [entry for entry in self._entries if entry.path.exists()]
+        self._entries = [entry for entry in self._entries if exists(entry.path)]
         wanted = {key for keys in splits for key in keys}
         for entry in self._entries:
             entry.delete_others(wanted)

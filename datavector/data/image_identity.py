@@ -34,6 +34,7 @@ from datavector.utils.console import ProgressCallback
 from datavector.utils.console import progress as progress_bar
 from datavector.utils.cpu_memory import available_cores
 from datavector.utils.fs import atomic_write
+from datavector.utils.paths import glob
 
 BATCH_FILES = 64  # a stop signal takes effect between batches
 SAVE_SECONDS = 60  # how much hashing a killed process loses
@@ -183,7 +184,7 @@ class KnownFiles:
     def are_untouched(self, path_digests: Set[str]) -> bool:
         """Whether these files, which are no longer listed, still lie unchanged beside the identified ones."""
         folders = {path.parent for path in self._identified.values()} if path_digests else ()
-        paths = {path_digest(path): path for folder in folders for path in folder.glob("*")}
+        paths = {path_digest(path): path for folder in folders for path in glob(folder, "*")}
         known = self._record.digests
         unlisted = (paths.keys() & known.keys()) - self._identified.keys() - self._compared
         return path_digests <= unlisted and all(_try_stamp(paths[key]) == known[key][0] for key in path_digests)

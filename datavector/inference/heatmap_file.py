@@ -12,6 +12,7 @@ from datavector.inference.heatmap import Explanation
 from datavector.utils.fonts import legible, load_font
 from datavector.utils.fs import atomic_write
 from datavector.utils.log import printable
+from datavector.utils.paths import exists
 
 MAX_NAME_BYTES = 200  # of 255; the rest is for a number, the extension and the temporary name
 MAX_LABEL_BYTES = 60
@@ -26,7 +27,7 @@ def free_heatmap_path(folder: Path, source: str, chosen_label: str) -> Path:
     tag = "." + _shorten(re.sub(r"[^\w+-]", "_", chosen_label), MAX_LABEL_BYTES) if chosen_label else ""
     stem = _shorten(stem, MAX_NAME_BYTES - len(os.fsencode(tag)))
     names = chain([stem], (f"{stem}-{number}" for number in count(2)))
-    return next(path for name in names if not (path := folder / f"{name}{tag}.heatmap.png").exists())
+    return next(path for name in names if not exists(path := folder / f"{name}{tag}.heatmap.png"))
 
 
 def save_heatmap(explanation: Explanation, path: Path, warning: str = "") -> None:

@@ -31,6 +31,7 @@ from datavector.release.signature import Trust, trust_in
 from datavector.release.triton_model import copy_for_triton
 from datavector.release.verify import verify_release
 from datavector.utils.fs import atomic_write, is_empty_folder, user_path
+from datavector.utils.paths import exists, is_dir, is_file
 
 EXPORT_FILE = "model.onnx"  # its name in the output folders of the demo and of a simulation
 NOTICE = "This export is unsigned. It will not notice a revocation or new thresholds. It is not a medical device."
@@ -63,9 +64,9 @@ def export_release(
 
 def export_trusted(folder: Path, output: Path, trust: Trust | None) -> list[str]:
     """Do the work of `export_release`."""
-    if output.is_dir() or output.resolve().is_relative_to(folder.resolve()):
+    if is_dir(output) or output.resolve().is_relative_to(folder.resolve()):
         raise UsageError(f"{output} is a folder, or inside the release", remedy="name a file such as model.onnx")
-    if output.is_file() and output.suffix != ".onnx":
+    if is_file(output) and output.suffix != ".onnx":
         raise UsageError(f"{output} exists, and is no ONNX file", remedy="name a file such as model.onnx")
     _require_verified(folder, trust)
     exported = _build(folder)
@@ -80,7 +81,7 @@ def export_trusted(folder: Path, output: Path, trust: Trust | None) -> list[str]
 
 def export_for_triton(folder: Path, output: Path, trust: Trust | None) -> None:
     """Verify a release, and write it into a new folder, as an entry of a Triton model repository."""
-    if (output.exists() and not is_empty_folder(output)) or output.resolve().is_relative_to(folder.resolve()):
+    if (exists(output) and not is_empty_folder(output)) or output.resolve().is_relative_to(folder.resolve()):
         raise UsageError(f"{output} exists, or is inside the release", remedy="remove it, or name a new folder")
     _require_verified(folder, trust)
     output.mkdir(0o700 if "personalised" in read_description(folder) else 0o777, parents=True, exist_ok=True)

@@ -30,6 +30,7 @@ from datavector.merge.registry import require_noise_tolerance
 from datavector.merge.vector_set import DoubleArray, VectorSet
 from datavector.utils.console import ProgressCallback
 from datavector.utils.fs import atomic_write, user_path
+from datavector.utils.paths import is_file
 
 
 @dataclass(frozen=True)
@@ -100,7 +101,7 @@ def merge_checkpoints(
     ]
     require_not_an_input(output, [base, *model_paths])
     with safetensors_target(output) as target:
-        if (base / BASE_DESCRIPTION_FILE).is_file():
+        if is_file(base / BASE_DESCRIPTION_FILE):
             result = _merge_data_vectors(BaseModelFolder.load(base), inputs, target, method, parameters or {}, progress)
         else:
             result = _merge_fine_tuned(base, inputs, target, method, parameters or {}, progress)
@@ -116,7 +117,7 @@ def checkpoint_gram_matrix(base: str | Path, models: Sequence[str | Path]) -> Do
     """
     base = user_path(base)
     model_paths = _as_paths(models)
-    if (base / BASE_DESCRIPTION_FILE).is_file():
+    if is_file(base / BASE_DESCRIPTION_FILE):
         return gram_matrix(BaseModelFolder.load(base), [MergeInput(path) for path in model_paths])
     alignment = align(load_checkpoint(base), [load_checkpoint(path) for path in model_paths])
     return _task_vectors(alignment, _BaseWeights(alignment.merged)).gram

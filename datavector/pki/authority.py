@@ -38,6 +38,7 @@ from datavector.pki.certificate import (
 )
 from datavector.pki.signing_request import PublicKey, load_requested_key
 from datavector.utils.fs import atomic_write
+from datavector.utils.paths import exists
 
 AGENT_SIGNER = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "DataVector personalised models")])
 CA_VALIDITY_DAYS = 3650
@@ -58,7 +59,7 @@ def init_authority(folder: Path, *, trust_domain: str = DEFAULT_TRUST_DOMAIN) ->
         raise UsageError(
             f"{trust_domain!r} is not a valid trust domain", remedy="use lower-case letters, digits, dots and dashes"
         )
-    if (folder / "ca.key").exists() or (folder / "ca.crt").exists():
+    if exists(folder / "ca.key") or exists(folder / "ca.crt"):
         raise UsageError(f"{folder} already contains a CA", remedy="issue certificates from it, or use another folder")
     key = ec.generate_private_key(ec.SECP256R1())
     name = _common_name(f"DataVector authority of {trust_domain}")
@@ -167,7 +168,7 @@ def issue(
     identity = Identity(_trust_domain(folder / "ca.crt", authority), role, name)
     stem = name or role
     path = folder / f"{stem}.crt"
-    if path.exists():
+    if exists(path):
         existing = parse_identity(load_certificates(path)[0])
         if existing.role != role:
             raise UsageError(f"{path} is the certificate of {existing.uri}", remedy="choose another name")

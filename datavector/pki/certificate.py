@@ -29,6 +29,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from datavector.errors import CertificateError, UsageError
 from datavector.utils.console import format_count
 from datavector.utils.fs import atomic_write
+from datavector.utils.paths import exists
 
 DEFAULT_TRUST_DOMAIN = "datavector.local"
 EXPIRY_WARNING_DAYS = 14  # before a certificate expires; cert-manager renews 30 days before
@@ -190,7 +191,7 @@ def expiry_timestamp(certificate: Path) -> float:
     ca = certificate.with_name("ca.crt")
     try:
         chain = load_certificates(certificate)
-        authorities = load_certificates(ca) if ca.exists() else []
+        authorities = load_certificates(ca) if exists(ca) else []
     except CertificateError:
         return math.nan
     expiries = [link.not_valid_after_utc for link in chain]

@@ -8,6 +8,7 @@ from typing import Any
 
 from datavector.errors import UsageError, WrongHospital
 from datavector.pki.certificate import HOSPITAL, READER, read_credentials
+from datavector.utils.paths import exists, is_file
 
 Manifest = dict[str, Any]
 
@@ -35,7 +36,7 @@ def tls_secret(
     key = folder / f"{stem}.key"
     ca = folder / "ca.crt"
     for path in (key, certificate, ca):
-        if not path.is_file():
+        if not is_file(path):
             raise UsageError(f"{path} does not exist", remedy=_missing_file_remedy(path, role, subject))
     credentials = read_credentials(certificate, key, ca)
     identity = credentials.report.identity
@@ -72,7 +73,7 @@ def _missing_file_remedy(missing: Path, role: str, subject: str) -> str:
         return f"create it first: datavector certs request --hospital {subject} --output {missing.parent}"
     if role == HOSPITAL:
         return f"copy it there: the aggregator's team sends it in reply to {subject}.csr"
-    if (missing.parent / "ca.key").exists():
+    if exists(missing.parent / "ca.key"):
         return f"create it first: datavector certs issue --ca-dir {missing.parent} --{role} {subject}".rstrip()
     if role == READER:
         return "copy it there: the aggregator's team issues and sends it"

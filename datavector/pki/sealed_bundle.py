@@ -37,6 +37,7 @@ from datavector.pki.certificate import (
     write_key,
 )
 from datavector.pki.chain import is_issued_by
+from datavector.utils.paths import is_file
 
 FORMAT = "datavector-letter/1"
 SUITE = Suite(KEM.P256, KDF.HKDF_SHA256, AEAD.AES_256_GCM)
@@ -240,7 +241,7 @@ def load_or_create_key(path: Path) -> ec.EllipticCurvePrivateKey:
 
     It is separate from the TLS key, which may be renewed while bundles are in transit.
     """
-    if not path.is_file():
+    if not is_file(path):
         write_key(path, ec.generate_private_key(ec.SECP256R1()))
     return load_key(path)
 

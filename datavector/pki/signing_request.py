@@ -16,6 +16,7 @@ from cryptography.x509.oid import NameOID
 from datavector.errors import CertificateError
 from datavector.pki.certificate import load_key, validate_name, write_key
 from datavector.utils.fs import atomic_write, sha256_file
+from datavector.utils.paths import exists
 
 PublicKey = ec.EllipticCurvePublicKey | rsa.RSAPublicKey
 
@@ -33,7 +34,7 @@ def create_request(folder: Path, hospital: str) -> Path:
     """
     validate_name(hospital)
     path = folder / f"{hospital}.key"
-    if path.exists():
+    if exists(path):
         key = load_key(path)
     else:
         key = ec.generate_private_key(ec.SECP256R1())

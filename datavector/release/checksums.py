@@ -13,6 +13,7 @@ from datavector.errors import ReleaseError
 from datavector.release import CHECKSUMS_FILE, SIGNATURE_FILE
 from datavector.utils.digest_cache import cached_sha256
 from datavector.utils.fs import sha256_file
+from datavector.utils.paths import is_dir
 
 _LINE = re.compile(rb"([0-9a-f]{64})  ([^\n]+)\n")
 
@@ -44,7 +45,7 @@ class Differences:
 
 def hash_files(folder: Path, sha256: Callable[[Path], str] = sha256_file) -> dict[str, str]:
     """SHA-256 of every file of a release but its signature, by path in the folder, sorted."""
-    paths = (path for path in folder.rglob("*") if not path.is_dir() or path.is_symlink())
+    paths = (path for path in folder.rglob("*") if not is_dir(path) or path.is_symlink())
     names = sorted(path.relative_to(folder).as_posix() for path in paths)
     return {name: sha256(folder / name) for name in names if name != SIGNATURE_FILE}
 

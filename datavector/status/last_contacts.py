@@ -3,10 +3,12 @@
 import os
 from pathlib import Path
 
+from datavector.utils.paths import glob
+
 
 def read_last_contacts(folder: Path) -> dict[str, float]:
     """Return the Unix time of each hospital's last call, except for those that were denied since."""
-    files = {path.name: path.stat() for path in folder.glob("*")}
+    files = {path.name: path.stat() for path in glob(folder, "*")}
     return {name: stat.st_mtime for name, stat in files.items() if stat.st_mtime and not stat.st_size}
 
 

@@ -20,6 +20,7 @@ from pathlib import Path
 from datavector.status.certificate_expiry import CertificateExpiry
 from datavector.status.last_contacts import read_last_contacts
 from datavector.utils.fs import atomic_write, write_json
+from datavector.utils.paths import is_dir
 
 OVERVIEW_FILE = "overview/site.json"
 DEFAULT_MODEL_FILE = "overview/usual"  # names the policy for requests that name no model
@@ -211,7 +212,7 @@ def read_default_model(store: Path) -> str:
 
 def read_overview(source: Path) -> Overview:
     """Read the overview in an aggregator's store. Hospitals are sorted by their last contact, newest first."""
-    if not (source / "releases").is_dir():
+    if not is_dir(source / "releases"):
         return Overview(missing=MODEL_ONLY_MESSAGE)
     try:
         content = json.loads((source / OVERVIEW_FILE).read_bytes())

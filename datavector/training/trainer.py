@@ -46,6 +46,7 @@ from datavector.training.precision import autocast, training_dtype
 from datavector.training.settings import TrainSettings
 from datavector.utils.console import ProgressCallback
 from datavector.utils.fs import atomic_write, canonical_json, sha256_file
+from datavector.utils.paths import exists
 
 logger = logging.getLogger(__name__)
 
@@ -356,7 +357,7 @@ class _Trainer:
         """Load the matching checkpoint, if there is one."""
         checkpoint = _load_checkpoint(self.run, self.checkpoint_key)
         if checkpoint is None:
-            if (self.run.folder / CHECKPOINT_FILE).exists():  # Another run's must not stay beside this run's weights.
+            if exists(self.run.folder / CHECKPOINT_FILE):  # Another run's must not stay beside this run's weights.
                 self.checkpoint_time = -math.inf
             return
         # Frozen tensors are not saved. The network's own state dict has metadata, without which MNASNet cannot load it.

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from datavector.errors import DiskFull
 from datavector.utils.fs import atomic_write, translate_disk_full
+from datavector.utils.paths import exists
 
 logger = logging.getLogger(__name__)
 
@@ -22,7 +23,7 @@ RESERVE_BYTES = 1 << 20
 def ensure_reserve(folder: Path, size: int = RESERVE_BYTES) -> None:
     """Create the ballast file if it is missing or smaller, and there is space for it."""
     path = folder / RESERVE_FILE
-    if not path.exists() or path.stat().st_size < size:
+    if not exists(path) or path.stat().st_size < size:
         with contextlib.suppress(DiskFull), atomic_write(path, mode=0o600) as file:
             file.write(os.urandom(size))  # some file systems allocate no space for zeros
 

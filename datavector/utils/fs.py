@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any, BinaryIO
 
 from datavector.errors import DataVectorError, DiskFull, UsageError
+from datavector.utils.paths import glob, is_dir, is_file
 
 IO_BLOCK_BYTES = 1 << 20
 SHARED_MEMORY_DIR = Path("/dev/shm")  # noqa: S108  RAM-backed; often small in containers
@@ -102,12 +103,12 @@ def claim_folder(folder: Path, owner: str, *, allowed: Collection[str] = ()) -> 
         UsageError: the folder has no marker but other files, or is in the format of a newer DataVector.
     """
     marker = folder / f".datavector-{owner}"
-    if marker.is_file():
+    if is_file(marker):
         require_supported_format(folder, owner)
         return
     ignored = {*_EMPTY_VOLUME_ENTRIES, *allowed}
-    foreign = sorted(path.name for path in folder.glob("*") if path.name not in ignored and not is_empty_folder(path))
-    if foreign and not marker.is_file():  # another process of this owner may have written the marker meanwhile
+    foreign = sorted(path.name for path in glob(folder, "*") if path.name not in ignored and not is_empty_folder(path))
+    if foreign and not is_file(marker):  # another process of this owner may have written the marker meanwhile
         raise UsageError(
             f"{folder} holds other files ({foreign[0]}), and was not created by the {owner}",
             remedy=f"give the {owner} a folder of its own, where it may remove files; if this is one, create {marker}",
@@ -117,7 +118,7 @@ def claim_folder(folder: Path, owner: str, *, allowed: Collection[str] = ()) -> 
 
 def is_empty_folder(path: Path) -> bool:
     """Return whether `path` is a readable folder without entries."""
-    return path.is_dir() and os.access(path, os.R_OK) and not any(path.iterdir())
+    return is_dir(path) and os.access(path, os.R_OK) and not any(path.iterdir())
 
 
 def is_readable_file(path: Path) -> bool:

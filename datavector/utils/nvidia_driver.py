@@ -5,6 +5,8 @@ import errno
 import os
 from pathlib import Path
 
+from datavector.utils.paths import exists
+
 DRIVER_LIBRARY = "libcuda.so.1"
 CONTROL_DEVICE = Path("/dev/nvidiactl")  # in every machine or container that was given a GPU
 NO_DEVICE = 100  # CUDA_ERROR_NO_DEVICE
@@ -41,7 +43,7 @@ def has_gpu() -> bool:
         driver = ctypes.CDLL(DRIVER_LIBRARY)
         status = driver.cuInit(0) or driver.cuDeviceGetCount(ctypes.byref(count))  # both return 0 on success
     except (OSError, AttributeError) as error:
-        if CONTROL_DEVICE.exists():
+        if exists(CONTROL_DEVICE):
             raise RuntimeError(f"NVIDIA's {DRIVER_LIBRARY} is not in a folder of LD_LIBRARY_PATH") from error
         return False
     if status not in (0, NO_DEVICE):

@@ -21,6 +21,7 @@ from datavector.config import write_toml
 from datavector.errors import DataError, DataVectorError, NotReady
 from datavector.utils.cpu_memory import available_cores
 from datavector.utils.fs import claim_folder
+from datavector.utils.paths import is_file
 
 LISTENING = "listening on "  # precedes the address in the aggregator's log
 MAX_START_SECONDS = 120
@@ -92,14 +93,14 @@ class LocalDeployment:
     def vector(self, hospital: str) -> Path:
         """Return the file of the vector that a hospital has trained from the base model."""
         path = self.state_folder(hospital) / "vector.safetensors"
-        if not path.is_file():
+        if not is_file(path):
             remedy = f"give it more images of each class, or a larger --images; see {self.log(hospital)}"
             raise DataError(f"{hospital} has too few images to train", remedy=remedy)
         return path
 
     def last_log_line(self, hospitals: Sequence[str]) -> str:
         """Return the newest line of these hospitals' logs, with the hospital's name instead of the timestamp."""
-        log = max(filter(Path.is_file, map(self.log, hospitals)), key=os.path.getmtime, default=None)
+        log = max(filter(is_file, map(self.log, hospitals)), key=os.path.getmtime, default=None)
         if log is None:
             return "starting"
         _, _, message = _tail(log, num_lines=1).partition(" ")

@@ -18,6 +18,7 @@ from datavector.apps.simulation.report.chart import draw_chart
 from datavector.apps.simulation.report.results import Row, SimulationResult, format_difference
 from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModelFolder
 from datavector.utils.fs import write_json
+from datavector.utils.paths import is_file
 
 # `kind` in report.json
 JSON_KINDS = {RowKind.BASE: "site", RowKind.ALONE: "hospital", RowKind.MERGED: "merged", RowKind.FED3R: "control"}
@@ -70,7 +71,7 @@ def describe_errors_at_home(state_folders: Iterable[Path], version: str) -> str:
     """Add up the errors in the hospitals' own reports on a version; "" if none compares it with an own model."""
     errors = Counter[str]()
     predictions = 0
-    for file in filter(Path.is_file, (folder / "evaluation.metrics.json" for folder in state_folders)):
+    for file in filter(is_file, (folder / "evaluation.metrics.json" for folder in state_folders)):
         report = json.loads(file.read_bytes())
         rates = {figure["model"]: figure for figure in report["figures"] if figure["metric"] == "error_rate"}
         if report["version"] == version and "own" in rates:

@@ -37,6 +37,7 @@ from datavector.training.device import choose_device, list_gpus
 from datavector.utils.child_python import python_module
 from datavector.utils.console import format_count, format_list
 from datavector.utils.fs import link_or_copy
+from datavector.utils.paths import exists, is_file
 
 SHOWN_PREDICTIONS = 3
 ABOUT_SYNTHETIC_IMAGES = {  # a hospital's about.toml
@@ -260,7 +261,7 @@ def _print_outputs(output: Path, agent_state: Path, seconds: float) -> None:
         "The table as a chart": output / "report.png",
     }
     for title, path in paths.items():
-        if path.exists():
+        if exists(path):
             print_text(f"  {title:<27}{path}")
 
 
@@ -278,7 +279,7 @@ def _print_web_page_command(output: Path, store: Path) -> None:
 def _program() -> list[str]:
     """Return the shortest command that starts this installation, whose environment may not be activated."""
     script = Path(sysconfig.get_path("scripts"), "datavector")
-    if not script.is_file():
+    if not is_file(script):
         return [*python_module("datavector")]
     if shutil.which("datavector") == str(script):
         return ["datavector"]

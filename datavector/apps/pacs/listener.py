@@ -39,6 +39,7 @@ from datavector.artifacts.base_model import Input
 from datavector.errors import DataError, DataVectorError, TryAgain
 from datavector.inference.outcome import FAILED
 from datavector.utils.console import format_count
+from datavector.utils.paths import exists
 
 logger = logging.getLogger(__name__)
 
@@ -165,7 +166,7 @@ class _Listener:
         if not primary and not lacks_series:
             logger.info("skipped files without primary images, such as localizers, screen captures or reports")
             return
-        if not inventory.path.exists() and await asyncio.to_thread(self._studies.results.count, study) > 0:
+        if not exists(inventory.path) and await asyncio.to_thread(self._studies.results.count, study) > 0:
             inventory.content.start_revision()  # it was removed by hand, to get a new result
         await asyncio.to_thread(inventory.content.update, images)
         # Compare with all files, because an image that was primary earlier may count as a localizer now.

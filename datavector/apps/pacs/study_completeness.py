@@ -20,6 +20,7 @@ from datavector.errors import DataError, ReleaseError, UnreadableData
 from datavector.labels import LABEL_SEPARATOR
 from datavector.utils.fs import reject_newer_format, write_json
 from datavector.utils.names import fold_case
+from datavector.utils.paths import is_dir, is_file
 
 FORMAT = "datavector-received/1"
 
@@ -83,7 +84,7 @@ class Inventory:
     @classmethod
     def read(cls, folder: Path, study: str) -> Inventory:
         path = folder / "received" / f"{study}.json"
-        if not path.is_file():
+        if not is_file(path):
             return cls(path)
         try:
             content = json.loads(path.read_bytes())
@@ -123,7 +124,7 @@ def start_inventories(folder: Path, results: ResultLog) -> None:
 
     This upgrades a folder of DataVector 0.13, which kept only the log.
     """
-    if (folder / "received").is_dir():
+    if is_dir(folder / "received"):
         return
     draft = folder / "received.new"
     shutil.rmtree(draft, ignore_errors=True)

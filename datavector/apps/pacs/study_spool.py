@@ -33,6 +33,7 @@ from datavector.data import DATAVECTOR_MANUFACTURER, read_tags
 from datavector.errors import ReleaseError, UsageError
 from datavector.release.personalised import release_of
 from datavector.utils.fs import claim_folder, fsync, locked
+from datavector.utils.paths import glob, is_file
 
 if TYPE_CHECKING:
     from pynetdicom.association import Association
@@ -157,7 +158,7 @@ class StudySpool:
     def _broken_markers(self, study: Path) -> set[Path]:
         """Return the study's markers that belong to no open association, and so to interrupted transfers."""
         under_way = {marker for transfer in self._transfers.values() for marker in transfer.markers.values()}
-        return {*self._markers.glob(f"{study.name}.*")} - under_way
+        return {*glob(self._markers, f"{study.name}.*")} - under_way
 
     def is_interrupted(self, study: Path) -> bool:
         """True if a transfer of a study broke off or lost a file, and no other has resumed that series."""
@@ -217,7 +218,7 @@ class StudySpool:
 
 def list_files(study: Path) -> Files:
     """Return the received files of a study, with their inodes."""
-    return {file: file.stat().st_ino for file in sorted(study.glob("*.dcm"))}
+    return {file: file.stat().st_ino for file in sorted(glob(study, "*.dcm"))}
 
 
 class ResultRecord(NamedTuple):
@@ -255,7 +256,7 @@ class ResultLog:
 
     def _read_records(self, offset: int = 0) -> Iterator[tuple[int, ResultRecord]]:
         """Yield each record after `offset`, with its end offset. Lines torn by a power cut are skipped."""
-        if not self.path.is_file():
+        if not is_file(self.path):
             return
         with self.path.open("rb") as file:
             file.seek(offset)

@@ -31,6 +31,7 @@ from datavector.inference.result_text import (
 from datavector.inference.results import to_result
 from datavector.release import REPORT_FILE
 from datavector.templates import Script, png_data_url, render
+from datavector.utils.paths import is_file
 
 SCRIPT = Script.read(Path(__file__).with_name("folder.js"))
 MAX_RESULTS = 20  # files for an image-level model; a result with its heat map has up to 2 MB
@@ -193,7 +194,7 @@ def _render(served: Mapping[str, ServedModel], values: Mapping[str, object]) -> 
         Path(__file__).with_name("prediction.html"),
         models={name: served[name].model for name in sorted(served)},
         no_intended_use=NO_INTENDED_USE,
-        with_report={name for name, entry in served.items() if (entry.folder / REPORT_FILE).is_file()},
+        with_report={name for name, entry in served.items() if is_file(entry.folder / REPORT_FILE)},
         class_table=class_table,
         disclaimer=DISCLAIMER,
         no_risk=NO_RISK,

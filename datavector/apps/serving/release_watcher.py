@@ -38,6 +38,7 @@ from datavector.release.personalised import SIGNER_FILE
 from datavector.release.rejections import REJECTED_FOLDER, read_rejection
 from datavector.release.signature import Trust
 from datavector.status.overview import OVERVIEW_FILE, read_default_model
+from datavector.utils.paths import exists, glob, is_dir, is_file
 
 logger = logging.getLogger(__name__)
 
@@ -65,8 +66,8 @@ class ReleaseSnapshot(NamedTuple):
     @classmethod
     def read(cls, folder: Path, prevalence: Path | None, *, signed: bool) -> ReleaseSnapshot:
         names = (SIGNATURE_FILE, CHECKSUMS_FILE) if signed else (CHECKSUMS_FILE,)
-        last_written = next((path for name in names if (path := folder / name).is_file()), folder / MODEL_FILE)
-        prevalence_mtime_ns = prevalence.stat().st_mtime_ns if prevalence and prevalence.is_file() else 0
+        last_written = next((path for name in names if is_file(path := folder / name)), folder / MODEL_FILE)
+        prevalence_mtime_ns = prevalence.stat().st_mtime_ns if prevalence and is_file(prevalence) else 0
         return cls(folder, last_written.stat().st_mtime_ns, prevalence_mtime_ns)
 
 
@@ -85,7 +86,7 @@ class ReleaseWatcher:
     def __init__(
         self, path: Path, ca: Trust | None, prevalence: Path | None = None, agent_folder: Path | None = None
     ) -> None:
-        if not path.is_dir():
+        if not is_dir(path):
             raise UsageError(f"{path} is no folder", remedy="give a release, or the store of an aggregator")
         self._is_store = False
         self._path = path
@@ -138,7 +139,7 @@ class ReleaseWatcher:
             self._log_once("", f"{self._path} has no release yet{hint}", logging.INFO)
 
     def _has_ended(self, link: str) -> bool:
-        return link in self._loaded and not _exists(self._loaded[link][0].folder)
+        return link in self._loaded and not exists(self._loaded[link][0].folder)
 
     async def _replace_ended(self, link: str, models: ModelPool) -> None:
         """Try the successor again while it changes: each hospital's evaluation has it rewritten and signed anew."""
@@ -172,7 +173,7 @@ class ReleaseWatcher:
     def _unlinked_folders(self) -> list[Path]:
         """Return the releases in a folder without a link. The agent removes the link when it rejects a release."""
         with suppress(OSError):
-            return [path.parent for path in self._path.glob(f"*/{CHECKSUMS_FILE}")]
+            return [path.parent for path in glob(self._path, f"*/{CHECKSUMS_FILE}")]
         return []
 
     def has_unconfirmed_releases(self, since: datetime) -> bool:
@@ -246,11 +247,11 @@ class ReleaseWatcher:
         return releases
 
     def _links(self) -> list[str]:
-        if not _exists(self._path):
+        if not exists(self._path):
             return []
-        if _exists(self._path / MODEL_FILE):
+        if exists(self._path / MODEL_FILE):
             return [""]
-        if not self._is_store and (self._path / RELEASES_OF_STORE).is_dir():
+        if not self._is_store and is_dir(self._path / RELEASES_OF_STORE):
             self._is_store = True
             self._path = self._path / RELEASES_OF_STORE
         links = (entry.name for entry in os.scandir(self._path) if entry.is_symlink())
@@ -281,12 +282,3 @@ class ReleaseWatcher:
 
 def _has_any(folder: Path, *names: str) -> bool:
     return any(os.path.lexists(folder / name) for name in names)
-
-
-def _exists(path: Path) -> bool:
-    """Unlike `Path.exists`, raise any other error, which is no revocation."""
-    try:
-        path.stat()
-    except FileNotFoundError, NotADirectoryError:
-        return False
-    return True

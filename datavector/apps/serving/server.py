@@ -39,6 +39,7 @@ from datavector.release.signature import Trust
 from datavector.status.overview import MAX_HEARTBEAT_AGE
 from datavector.utils.log import LogFormatName, LogLevelName, configure_logging
 from datavector.utils.open_files import raise_open_file_limit
+from datavector.utils.paths import is_file
 from datavector.utils.prometheus import serve_metrics
 
 logger = logging.getLogger(__name__)
@@ -265,7 +266,7 @@ def _check_confirmation(source: Path, confirmed: datetime | None, max_stale_days
 
     With `max_stale_days`, reject a bare release folder: nothing confirms it, so every request would fail.
     """
-    if confirmed is None and max_stale_days and (source / MODEL_FILE).is_file():
+    if confirmed is None and max_stale_days and is_file(source / MODEL_FILE):
         raise UsageError(
             f"nothing in {source} records when the aggregator last confirmed it, which --max-stale-days needs",
             remedy="serve the folder that `datavector release fetch --watch` keeps",

@@ -26,6 +26,7 @@ from datavector.release.personalised import PRIVACY_WARNING
 from datavector.release.schema import ReleaseInfo
 from datavector.status.overview import READY, Overview, Version, read_overview
 from datavector.templates import render
+from datavector.utils.paths import is_file
 
 MAX_PLOTTED_VERSIONS = 8  # per model; more labels do not fit on a phone
 
@@ -89,7 +90,7 @@ class WebHandlers:
             entry.name: self._source / "releases" / entry.name for entry in overview.versions if entry.phase == READY
         }
         folders |= {entry.version: entry.folder for entry in self._models.served.values()}
-        return {name: path for name, folder in folders.items() if (path := folder / "report.html").is_file()}
+        return {name: path for name, folder in folders.items() if is_file(path := folder / "report.html")}
 
 
 def _read_release(folder: Path) -> ReleaseInfo | None:

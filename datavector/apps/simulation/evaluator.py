@@ -26,6 +26,7 @@ from datavector.head.case_pooling import pool_logits
 from datavector.head.linear import LinearHead
 from datavector.training.inference import ModelOutputs, run_inference
 from datavector.utils.fs import atomic_write
+from datavector.utils.paths import is_file
 
 
 @dataclass(frozen=True)
@@ -119,7 +120,7 @@ class Evaluator:
                 if spec.name not in self.base.head_tensors:
                     key.update(file.read(spec.name).data)
         path = self.folder / f"{key.hexdigest()[:24]}.npy"
-        if not path.is_file():
+        if not is_file(path):
             features = self._run(weights, images).features.numpy()
             self.folder.mkdir(parents=True, exist_ok=True)
             with atomic_write(path) as output:

@@ -38,6 +38,7 @@ from datavector.personalisation.choice import METHOD_VERSION
 from datavector.training.cpu_time import training_cost
 from datavector.utils.console import ProgressCallback, format_count, print_line, progress
 from datavector.utils.fs import atomic_write, write_json
+from datavector.utils.paths import is_file
 
 BASE = "Base model"
 PLAIN_SUM = "Plain sum (the paper)"
@@ -102,7 +103,7 @@ class Experiment:
         After any other error, `result` still has the finished rows.
         """
         steps = [*self._steps(kinds)]
-        pending = [step for step in steps if not step.result.is_file()]
+        pending = [step for step in steps if not is_file(step.result)]
         if len(pending) < len(steps):
             print_line(f"resuming: {len(steps) - len(pending)} of {len(steps)} steps are done")
         self._run_steps(pending)
@@ -116,7 +117,7 @@ class Experiment:
         """Collect the finished rows, with a note on each that is missing."""
         steps = [*self._steps(kinds)]
         evaluations = [step for step in steps if step.kind is not None]
-        finished = [step for step in evaluations if step.result.is_file()]
+        finished = [step for step in evaluations if is_file(step.result)]
         notes = [
             f"{step.label} is missing: {self._failures.get(step.label, 'the simulation stopped before it')}"
             for step in evaluations
@@ -141,13 +142,13 @@ class Experiment:
         """Load the test logits of the finished rows and personalised models, in the table's order."""
         models = []
         for step in self._steps(kinds):
-            if (step.kind or step.label == PERSONALISED) and step.result.is_file():
+            if (step.kind or step.label == PERSONALISED) and is_file(step.result):
                 models.append(ModelLogits(step.label, step.kind, np.load(step.result), step.hospital))
         return sorted(models, key=lambda model: [*RowKind].index(model.kind or RowKind.MERGED))
 
     def pending_cost(self, kinds: Collection[RowKind]) -> float:
         """The work that `run` has yet to do, in forward passes of one image."""
-        return sum(step.cost for step in self._steps(kinds) if not step.result.is_file())
+        return sum(step.cost for step in self._steps(kinds) if not is_file(step.result))
 
     def generation(self, number: int) -> Generation:
         """The release of a generation of the default pipeline. One that has failed is not built again."""
@@ -174,7 +175,7 @@ class Experiment:
                     except (NoModel, ArtifactError) as error:
                         self._failures[step.label] = error
                         print_line(f"      failed: {error.message}")
-                if step.kind is not None and step.result.is_file():
+                if step.kind is not None and is_file(step.result):
                     print_line(f"      accuracy, %: {format_estimate(self._row(step).accuracy)}")
 
     def _row(self, step: Step) -> Row:
@@ -326,7 +327,7 @@ class Experiment:
         return base.path / BASE_WEIGHTS_FILE, notes
 
     def _trained_weights(self, training: Step) -> WeightsWithNotes:
-        if not training.result.is_file():
+        if not is_file(training.result):
             raise self._failures[training.label]
         return training.result, []
 
@@ -339,7 +340,7 @@ class Experiment:
         uploads = []
         for name in self.federation.hospitals:
             paths = (self.federation.vector_path(name, generation) for generation in range(last_generation + 1))
-            sizes = [_megabytes(path) for path in paths if path.is_file()]
+            sizes = [_megabytes(path) for path in paths if is_file(path)]
             uploads.append(Uploads(len(sizes), sum(sizes)))
         return max(uploads)
 

@@ -26,6 +26,7 @@ from datavector.training.head_init import with_fitted_head, with_trained_head
 from datavector.training.settings import RoundSettings, TrainSettings
 from datavector.training.train import TrainResult, train
 from datavector.utils.console import ProgressCallback, print_line
+from datavector.utils.paths import is_file
 
 
 @dataclass(frozen=True)
@@ -73,7 +74,7 @@ class FedAvg:
         def show(steps_before: int, steps: int, done: int, total: int) -> None:
             on_step(steps_before + steps * done // total, total_steps)
 
-        finished = max((number for number in range(self.rounds + 1) if self.weights(number).is_file()), default=0)
+        finished = max((number for number in range(self.rounds + 1) if is_file(self.weights(number))), default=0)
         steps_done = finished * total_steps // self.rounds
         for round_ in range(finished + 1, self.rounds + 1):
             print_line(f"      round {round_} of {self.rounds}")

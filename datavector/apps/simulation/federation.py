@@ -42,6 +42,7 @@ from datavector.training.lr_schedule import BatchSchedule
 from datavector.training.train import train
 from datavector.utils.console import ProgressCallback
 from datavector.utils.fs import atomic_write, link_or_copy, sha256_file
+from datavector.utils.paths import is_file
 
 
 class NoModel(DataVectorError):
@@ -87,7 +88,7 @@ class Generation:
             self.version.with_phase(Phase.READY, now=utc_now()), self.store, self.policy.spec.about.stated()
         )
         shutil.rmtree(folder, ignore_errors=True)
-        for source in filter(Path.is_file, self.release.rglob("*")):  # `copytree` fails where a share rejects chmod
+        for source in filter(is_file, self.release.rglob("*")):  # `copytree` fails where a share rejects chmod
             with atomic_write(folder / source.relative_to(self.release)) as copy, source.open("rb") as original:
                 shutil.copyfileobj(original, copy)
 
@@ -154,7 +155,7 @@ class Federation:
         """Train a hospital's vector of the generation after `previous`, unless it exists, and return its file."""
         generation = previous.number + 1 if previous else 0
         path = self.vector_path(name, generation)
-        if path.is_file():
+        if is_file(path):
             return path
         base = self.base
         settings = self.settings.training
@@ -185,7 +186,7 @@ class Federation:
     def own_model(self, name: str) -> Path:
         """The weights of a hospital's own model: `tuned_weights`, with a head that is fitted at home."""
         path = self.folder / "own" / f"{name}.safetensors"
-        if not path.is_file():
+        if not is_file(path):
             tuned = self.tuned_weights(name)
             self.write_with_head(
                 path, tuned, fit_own_head(self.base, tuned, self.training_images(name), self.settings.training)
@@ -249,7 +250,7 @@ class Federation:
         hospital = self.hospitals[name]
         sha256 = sha256_file(file)
         blob = self.store.blob(name, f"sha256:{sha256}")
-        if not blob.is_file():
+        if not is_file(blob):
             link_or_copy(file, blob)
         schedule = self.schedule(hospital)
         generation = previous.number + 1 if previous else 0

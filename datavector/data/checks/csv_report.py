@@ -28,6 +28,7 @@ from datavector.errors import UsageError
 from datavector.labels import UNNAMED_CLASSES, Classes
 from datavector.utils.csv_text import write_table
 from datavector.utils.names import short_id
+from datavector.utils.paths import is_dir, is_file
 
 REPORT_COLUMNS = (
     "file", "label", "patient", "split", "frame", "found", "image", "header_patient", "series", "slice", "side",
@@ -41,11 +42,11 @@ def require_writable_report_path(path: Path, source: Path, classes: Classes) -> 
             f"--write-manifest writes a CSV file, and {path.name} has another extension",
             remedy=f"call it {path.with_suffix('.csv').name}: Excel opens that, too",
         )
-    if not path.is_file():
+    if not is_file(path):
         return
     remedy = "give the file another name; to read a manifest, name it without --write-manifest"
     manifest = manifest_path(source)
-    if manifest.is_file() and path.samefile(manifest):
+    if is_file(manifest) and path.samefile(manifest):
         raise UsageError(f"--write-manifest would replace {path}, the manifest that is being checked", remedy=remedy)
     with path.open(encoding="utf-8-sig", errors="replace") as file:
         header = next((line for line in file if line.strip()), "")
@@ -89,7 +90,7 @@ def _case_rows(result: CheckResult, source: Path, classes: Classes) -> Iterator[
     records = result.records or _unlabelled_cases(source, classes)
     ambiguous_patients = find_reused_patient_numbers(records)
     headers = read_headers(path for record in records for path, _ in record.image_refs)
-    in_folders = source.is_dir() and not (source / MANIFEST_FILE).is_file()
+    in_folders = is_dir(source) and not is_file(source / MANIFEST_FILE)
     cases_per_folder = Counter(
         folder for record in records for folder in {parent for path, _ in record.image_refs for parent in path.parents}
     )

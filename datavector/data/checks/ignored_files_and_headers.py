@@ -15,6 +15,7 @@ from datavector.data.records import MANIFEST_FILE, ImageRecord, count_record_ima
 from datavector.data.study_inspection import StudyInspection, inspect_study
 from datavector.labels import UNNAMED_CLASSES, Classes
 from datavector.utils.console import format_count, format_list
+from datavector.utils.paths import is_dir, is_file
 
 # A class's patient folders may really be disease subtypes if there are fewer than FEW_PATIENTS_PER_CLASS of them, and
 # they have at least MANY_FOLDERS_PER_PATIENT subfolders on average.
@@ -31,7 +32,7 @@ def check_files(source: Path, records: Sequence[ImageRecord], classes: Classes =
             several images together, also read volumes and videos.
     """
     remarks = []
-    if ignored_counts := Counter(count_ignored_files(source, classes) if source.is_dir() else {}):
+    if ignored_counts := Counter(count_ignored_files(source, classes) if is_dir(source) else {}):
         extensions_text = format_list(
             [f"{count:,} {suffix or 'without extension'}" for suffix, count in ignored_counts.most_common()]
         )
@@ -39,7 +40,7 @@ def check_files(source: Path, records: Sequence[ImageRecord], classes: Classes =
             "warning" if ignored_counts.total() > IGNORED_FILES_WARNING_RATIO * count_record_images(records) else "note"
         )
         remarks.append(Remark(severity, "passed over", f"Files that are not read: {extensions_text}."))
-    remarks += _check_folder_levels(records) if source.is_dir() and not (source / MANIFEST_FILE).is_file() else []
+    remarks += _check_folder_levels(records) if is_dir(source) and not is_file(source / MANIFEST_FILE) else []
     files = _distinct_files(records)
     raster_count = sum(extension(path.name) in RASTER_EXTENSIONS for path in files)
     non_raster_count = len(files) - raster_count

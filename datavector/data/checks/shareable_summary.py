@@ -26,6 +26,7 @@ from datavector.errors import DataErrorCode, UnreadableData, UsageError
 from datavector.evaluation.patient_counts import MIN_CLASS_PATIENTS
 from datavector.labels import Classes
 from datavector.utils.console import progress
+from datavector.utils.paths import exists, is_file
 
 TITLE = "Patients with readable images of the agreed classes"
 SIDE_LIMITS = (1, 64, 128, 224, 512, 1024, 2048)
@@ -65,11 +66,11 @@ def require_summary_options(path: Path, classes: Classes) -> None:
             "--summary needs the agreed classes, because your own labels and folders may name patients",
             remedy="add --classes FILE or --base DIR",
         )
-    if path.is_file():
+    if is_file(path):
         with path.open("rb") as file:
             if file.read(len(TITLE)) == TITLE.encode():
                 return
-    if path.exists():
+    if exists(path):
         raise UsageError(f"{path} exists, and is not a summary", remedy="give --summary the name of a new file")
 
 

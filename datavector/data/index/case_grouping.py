@@ -48,6 +48,7 @@ from datavector.errors import DataError, DataErrorCode
 from datavector.labels import LABEL_SEPARATOR, Classes
 from datavector.utils.console import format_count, format_list, progress
 from datavector.utils.names import display_name, fold_case
+from datavector.utils.paths import is_dir, is_file
 
 CASE_LEVEL_CLASSES = Classes(max_images=2)  # `pictures` limits a case's images; above 1, volumes and videos are read
 
@@ -145,9 +146,7 @@ def find_case(
     Raises:
         DataError: there are no images, or they belong to more than one study or patient.
     """
-    files_by_path = {
-        path: list_candidate_files(path, CASE_LEVEL_CLASSES) if path.is_dir() else [path] for path in paths
-    }
+    files_by_path = {path: list_candidate_files(path, CASE_LEVEL_CLASSES) if is_dir(path) else [path] for path in paths}
     files = _CaseFiles(file for contained in files_by_path.values() for file in contained)
     left_out = find_non_diagnostic_files(files.headers)
     headers = [header for path, header in files.headers.items() if path not in left_out]
@@ -215,7 +214,7 @@ def _note_series_choice(candidates: CaseSeries[_SeriesCandidate], chosen: _Serie
 
 def group_paths_by_case(paths: Sequence[Path]) -> list[Sequence[Path]]:
     """Group command-line paths into cases: one per folder, one per multi-frame file, and one for all other files."""
-    counts = _CaseFiles(path for path in paths if path.is_file()).image_counts
+    counts = _CaseFiles(path for path in paths if is_file(path)).image_counts
     single_images = [path for path in paths if counts.get(path) == 1]
     return [single_images if path in single_images else [path] for path in paths if path not in single_images[1:]]
 

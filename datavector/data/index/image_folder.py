@@ -21,6 +21,7 @@ from datavector.errors import DataError, UnreadableData
 from datavector.labels import UNNAMED_CLASSES, Classes
 from datavector.utils.console import format_count, format_list
 from datavector.utils.names import MASK_FILE_PATTERN
+from datavector.utils.paths import is_file
 
 SYSTEM_FOLDERS = {  # folders that file servers and archives add, with thumbnails, older copies and deleted files
     "@eadir", "@recycle", "#recycle", "#snapshot", "$recycle.bin", "__macosx", "lost+found", "recycler",
@@ -144,7 +145,7 @@ def count_ignored_files(root: Path, classes: Classes = UNNAMED_CLASSES) -> dict[
 
     The result is empty if a `manifest.csv` lists the images.
     """
-    return {} if (root / MANIFEST_FILE).is_file() else dict(_scan_folder(root, classes).ignored_counts)
+    return {} if is_file(root / MANIFEST_FILE) else dict(_scan_folder(root, classes).ignored_counts)
 
 
 def _scan_folder(root: Path, classes: Classes) -> FolderContents:

@@ -42,6 +42,7 @@ from datavector.data.study_inspection import declared_kind
 from datavector.errors import DataError, UnreadableData
 from datavector.labels import Classes
 from datavector.utils.console import format_count, format_list
+from datavector.utils.paths import exists, is_dir, is_file
 
 logger = logging.getLogger(__name__)
 
@@ -72,7 +73,7 @@ def read_records(
     if in_folders:
         _reject_column_rules(source, options)
         records = read_folder(source, options.classes, add_note)
-    elif source.is_dir() or (source.suffix.lower() in MANIFEST_EXTENSIONS and source.is_file()):
+    elif is_dir(source) or (source.suffix.lower() in MANIFEST_EXTENSIONS and is_file(source)):
         path = manifest_path(source)
         sheet = find_manifest_sheet(path, options, add_note)
         rows, refusals = read_sheet(path, sheet, options, add_note)
@@ -81,7 +82,7 @@ def read_records(
         header = sheet.header
     else:
         remedy = "give a folder with one folder per class, or a manifest with the columns file and label"
-        if not source.exists():
+        if not exists(source):
             raise UnreadableData(f"{source} does not exist", remedy=f"check that its drive is mounted, or {remedy}")
         raise UnreadableData(f"{source} is neither a folder nor a manifest (.csv, .xlsx)", remedy=remedy)
     if not options.classes.is_multilabel:
@@ -115,12 +116,12 @@ def read_records(
 
 def is_image_folder(source: Path) -> bool:
     """Whether the labels come from the names of folders, and not from a manifest."""
-    return source.is_dir() and not (source / MANIFEST_FILE).is_file()
+    return is_dir(source) and not is_file(source / MANIFEST_FILE)
 
 
 def manifest_path(source: Path) -> Path:
     """Return the manifest that is read for a file or a folder, if it exists."""
-    return source / MANIFEST_FILE if source.is_dir() else source
+    return source / MANIFEST_FILE if is_dir(source) else source
 
 
 def _reject_column_rules(folder: Path, options: ManifestOptions) -> None:

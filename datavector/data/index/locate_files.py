@@ -39,6 +39,7 @@ from datavector.data.io.formats import VOLUME_EXTENSIONS, extension, is_image, l
 from datavector.data.records import ImageRef
 from datavector.labels import UNNAMED_CLASSES, Classes
 from datavector.utils.names import fold_case, normalize_patient_id
+from datavector.utils.paths import is_dir
 
 PREFIX_SAMPLE_SIZE = 100  # paths that `_strip_foreign_prefix` tries
 MAX_FOOTER_ROWS = 3  # such as a total, a mean and a footnote
@@ -142,7 +143,7 @@ def resolve_paths(
     folders = {
         path: list_candidate_files(path, classes)
         for path in named_paths
-        if not is_image(path.name, classes) and path.is_dir()
+        if not is_image(path.name, classes) and is_dir(path)
     }
     folder_files = list(chain.from_iterable(folders.values()))
     headers = read_headers(folder_files)

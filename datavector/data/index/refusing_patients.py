@@ -23,6 +23,7 @@ from datavector.data.input_errors import ROUNDED_ID, UNKNOWN_OBJECTOR, Problem, 
 from datavector.data.io.dicom import hash_identifier
 from datavector.labels import Classes
 from datavector.utils.names import fold_case, normalize_patient_id
+from datavector.utils.paths import is_dir
 
 WITH_VOLUMES = Classes(max_images=2)  # only case-level models read volumes and videos
 NUMBER_OR_WORD = re.compile(r"\d+|[^\W\d_]+")
@@ -195,5 +196,5 @@ def _list_files(target: RowTarget) -> set[Path]:
     files = {path for path, _ in target.image_refs}
     for path in target.paths:
         with suppress(OSError):  # `require_known` reports a row without a readable file
-            files.update(list_candidate_files(path, WITH_VOLUMES) if path.is_dir() else [path])
+            files.update(list_candidate_files(path, WITH_VOLUMES) if is_dir(path) else [path])
     return files

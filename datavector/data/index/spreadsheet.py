@@ -23,6 +23,7 @@ from datavector.data.records import MAX_LABELS_IN_MESSAGE, ManifestOptions
 from datavector.errors import UnreadableData
 from datavector.utils.fs import UndecodableText, read_text
 from datavector.utils.names import MISSING_VALUES, normalize_name, without_zero_decimals
+from datavector.utils.paths import is_file
 
 MAX_MANIFEST_BYTES = 128_000_000
 MAX_ROWS = 1_000_000
@@ -97,7 +98,7 @@ class Sheet(NamedTuple):
 
 def require_manifest_size(path: Path) -> None:
     """Raise UnreadableData if a file has more than MAX_MANIFEST_BYTES, which is room for about a million rows."""
-    if path.is_file() and (size := path.stat().st_size) > MAX_MANIFEST_BYTES:
+    if is_file(path) and (size := path.stat().st_size) > MAX_MANIFEST_BYTES:
         raise UnreadableData(
             f"{path} has {size / 1e6:,.0f} MB, and a manifest may have {MAX_MANIFEST_BYTES / 1e6:.0f}",
             remedy="leave out the columns that are not needed, or give it in parts",

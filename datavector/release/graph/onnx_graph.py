@@ -24,6 +24,7 @@ from datavector.release import OOD_SCORE, PIXELS
 from datavector.release.graph.onnx_session import open_model
 from datavector.release.graph.ood import LAYER_AFTER_BLOCK, OodDetector
 from datavector.release.graph.subgraph import extract_subgraph, remove_unused_initializers
+from datavector.utils.paths import is_file
 
 BATCH_SIZE = 8  # with 32, a merge Job at 224 pixels would outgrow its memory request
 MAX_PROTOBUF_BYTES = 2**31 - 2**20  # protobuf's message limit, minus room for the graph
@@ -176,7 +177,7 @@ def read_graph(base: BaseModelFolder) -> onnx.ModelProto:
     """
     path = base.path / BASE_GRAPH_FILE
     export = f"run `datavector base graph {base.path}`"
-    if not path.is_file():
+    if not is_file(path):
         raise TryAgain(f"{base.path} has no {BASE_GRAPH_FILE}, which merges need", remedy=f"{export} where torch is")
     remedy = f"remove it, and {export}"
     try:

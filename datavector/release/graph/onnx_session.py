@@ -23,6 +23,7 @@ from datavector.release.graph.parity_probes import ImageArray, Logits, Probes
 from datavector.utils import nvidia_driver
 from datavector.utils.cpu_memory import available_cores
 from datavector.utils.extras import install_remedy
+from datavector.utils.paths import is_file
 
 logger = logging.getLogger(__name__)
 
@@ -269,7 +270,7 @@ def open_model(model: Path | bytes, *, optimised: bool = True) -> onnxruntime.In
     Raises:
         ReleaseError: there is no such file, or ONNX Runtime cannot load it.
     """
-    if isinstance(model, Path) and not model.is_file():
+    if isinstance(model, Path) and not is_file(model):
         raise ReleaseError(f"{model} does not exist", remedy="give the folder of a release")
     try:
         return _session(model, [CPU], optimised=optimised)

@@ -37,6 +37,7 @@ from datavector.errors import DataError, UsageError
 from datavector.labels import Classes
 from datavector.utils.console import format_count, format_list, print_line
 from datavector.utils.log import printable
+from datavector.utils.paths import is_file
 
 DEFAULT_SKEW = 0.5
 TEST_SHARE = 0.2  # of the patients of each class, if there are no test images and `data.test` is 0
@@ -224,7 +225,7 @@ def _unify_spellings(sources: Sequence[list[ImageRecord]]) -> None:
 
 def _source_names(paths: Sequence[Path]) -> list[str]:
     """Name each source by the last part of its path that tells all of them apart, such as north in north/train."""
-    parts = [(path.with_suffix("") if path.is_file() else path).resolve().parts[::-1] for path in paths]
+    parts = [(path.with_suffix("") if is_file(path) else path).resolve().parts[::-1] for path in paths]
     for names in zip(*parts, strict=False):
         if len(set(names)) == len(paths):
             return [*names]

@@ -35,6 +35,7 @@ from datavector.training.settings import TrainSettings
 from datavector.utils.console import format_count, print_line
 from datavector.utils.fs import sha256_file, write_json
 from datavector.utils.open_files import raise_open_file_limit
+from datavector.utils.paths import glob, is_dir, is_file
 
 INPUTS_FILE = "inputs.json"
 VERSION_KEY = "DataVector version"
@@ -61,8 +62,8 @@ def prepare_folder(folder: Path, partition: Partition, options: Mapping[str, Any
     described = {"images": _fingerprint(partition), VERSION_KEY: FOLDER_VERSION, **options}
     inputs = json.loads(json.dumps(described, default=str))
     path = folder.parent / INPUTS_FILE
-    earlier = json.loads(path.read_bytes()) if path.is_file() else {}
-    if any(file for pattern in RESULT_FILES for file in folder.parent.glob(pattern)):
+    earlier = json.loads(path.read_bytes()) if is_file(path) else {}
+    if any(file for pattern in RESULT_FILES for file in glob(folder.parent, pattern)):
         changed = sorted(name for name in inputs.keys() | earlier.keys() if inputs.get(name) != earlier.get(name))
         if changed:
             raise UsageError(
@@ -91,7 +92,7 @@ def weights_digests(weights: Path | str | None) -> list[str]:
     if weights is None:
         return []
     path, _key = split_key(weights)
-    return [_file_digest(file) for file in (sorted(path.iterdir()) if path.is_dir() else [path])]
+    return [_file_digest(file) for file in (sorted(path.iterdir()) if is_dir(path) else [path])]
 
 
 def _file_digest(path: Path) -> str:
@@ -114,7 +115,7 @@ def create_base_model(
     folder: Path, partition: Partition, network: NetworkOptions, training: TrainSettings
 ) -> BaseModelFolder:
     """Create the base model as `datavector base create` does, unless the folder has it."""
-    if (folder / "base" / BASE_GRAPH_FILE).is_file():
+    if is_file(folder / "base" / BASE_GRAPH_FILE):
         return BaseModelFolder.load(folder / "base")
     print_line("creating the base model")
     classes = folder / "classes.txt"

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from datavector.apps.simulation.options import RowKind
 from datavector.utils.csv_text import write_table
 from datavector.utils.fs import write_json
+from datavector.utils.paths import is_file
 
 if TYPE_CHECKING:
     from datavector.training.trainer import EpochReport
@@ -45,7 +46,7 @@ def save_curve(path: Path, points: Iterable[CurvePoint]) -> None:
 
 def load_curve(path: Path) -> list[CurvePoint]:
     """Read the points of `save_curve`. There are none if training has not finished."""
-    return [CurvePoint(**point) for point in json.loads(path.read_bytes())] if path.is_file() else []
+    return [CurvePoint(**point) for point in json.loads(path.read_bytes())] if is_file(path) else []
 
 
 def write_csv(points: Iterable[CurvePoint], path: Path) -> None:
