@@ -139,7 +139,7 @@ class ReleaseWatcher:
             self._log_once("", f"{self._path} has no release yet{hint}", logging.INFO)
 
     def _has_ended(self, link: str) -> bool:
-        return link in self._loaded and not exists(self._loaded[link][0].folder)
+        return link in self._loaded and _is_gone(self._loaded[link][0].folder)
 
     async def _replace_ended(self, link: str, models: ModelPool) -> None:
         """Try the successor again while it changes: each hospital's evaluation has it rewritten and signed anew."""
@@ -247,7 +247,7 @@ class ReleaseWatcher:
         return releases
 
     def _links(self) -> list[str]:
-        if not exists(self._path):
+        if _is_gone(self._path):
             return []
         if exists(self._path / MODEL_FILE):
             return [""]
@@ -282,3 +282,12 @@ class ReleaseWatcher:
 
 def _has_any(folder: Path, *names: str) -> bool:
     return any(os.path.lexists(folder / name) for name in names)
+
+
+def _is_gone(path: Path) -> bool:
+    """Unlike `exists`, raise for a loop of links too, which is no revocation."""
+    try:
+        path.stat()
+    except FileNotFoundError, NotADirectoryError:
+        return True
+    return False
