@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.histories.consortium import DAY
 from tests.histories.timing import SCHEDULES, STARTS, measure
 
 # The days until 0.22.0's planner served its last model, in the same scenarios.
@@ -36,3 +37,14 @@ def test_first_model_takes_two_merges_two_trainings_one_evaluation_and_three_con
 def test_cost_for_four_nightly_hospitals_in_other_cases(case, day, work):
     (cost,) = measure(4, "together", "nightly", case)
     assert (int(cost.served_day), cost.merges, cost.trainings, cost.evaluations, cost.connections) == (day, *work)
+
+
+def test_running_agents_send_new_images_once_the_interval_has_passed(new_consortium):
+    consortium = new_consortium(expectedMembers=[*"ab"], trigger={"minIntervalSeconds": 30 * DAY.total_seconds()})
+    consortium.start(*"ab")
+    consortium.run(5 * DAY)
+    consortium.add_images(*"ab")
+    consortium.run(24 * DAY)
+    assert (len(consortium.versions), consortium.trainings) == (2, {"a": 2, "b": 2})
+    consortium.run(2 * DAY)
+    assert (len(consortium.versions), consortium.trainings) == (4, {"a": 4, "b": 4})

@@ -86,8 +86,8 @@ class VirtualAggregator:
         reply = asyncio.run((handler.stream_unary or handler.stream_stream)(None, context))
         return [*map(handler.response_serializer, context.replies if reply is None else [reply])]
 
-    def _on_settled(self, snapshot: Snapshot, statuses: dict[str, str]) -> None:
-        content = (snapshot.vectors, snapshot.versions, statuses)
+    def _on_settled(self, snapshot: Snapshot, _statuses: dict[str, str]) -> None:
+        content = (snapshot.vectors, snapshot.versions, self.registry.policies())
         if content != self._content:
             self._content = content
             self.changed_at = utc_now()
