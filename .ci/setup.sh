@@ -16,7 +16,7 @@ fi </dev/null &
 # The tests are bound by the CPU, so the Go programs (Kubernetes, Helm, Prometheus) collect garbage less often.
 export GOGC=400
 time make .venv/.ready
-.venv/bin/uv pip install --quiet --python .venv openvino
+.venv/bin/uv pip install --quiet --python .venv --no-deps openvino  # it would replace the locked NumPy
 export MODEL_SIGNING=$PWD/.cache/signing/bin/model_signing  # OpenSSF's tool, which must accept our signatures
 .venv/bin/uv venv --quiet --clear --python .venv/bin/python .cache/signing
 .venv/bin/uv pip install --quiet --python .cache/signing model-signing certifi pyopenssl

@@ -54,7 +54,7 @@ jobs:
       - if: matrix.target == 'test-all' || matrix.target == 'test-oldest'  # CUDA's packages take 5.5 GB
         run: sudo rm -rf /usr/share/dotnet /usr/local/lib/android /opt/ghc
       - if: matrix.target == 'test-all'
-        run: make install && .venv/bin/uv pip install --python .venv openvino
+        run: make install && .venv/bin/uv pip install --python .venv --no-deps openvino
       - run: make ${{ matrix.target }}
 
   e2e:
