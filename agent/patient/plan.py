@@ -62,22 +62,23 @@ class Plan:
         bases = own_bases(lookup.state.ledger, account)
         new = ErasureRequest(name=secrets.token_hex(4), deadline=deadline, bases=bases, requested=timestamp())
         self._request = self._find_repeated() or new
-        self._holders = list[Upload]()
 
         earlier = {erasure.name for answer in self.answers if answer.is_erased for erasure in answer.erasures}
         self.requests = [request for request in lookup.requests if request.name in earlier and not request.confirmed]
         if order.repeats:
             self.requests = [self._request]
-        for number, answer in enumerate(self.answers, 1):
-            self._add_patient(number, answer)
+        holders = [self._add_patient(number, answer) for number, answer in enumerate(self.answers, 1)]
         if order.repeats and self.unseen:  # a mistyped ID must not let the agent use the forgotten patient again
             raise DataError(
                 f"the agent has never seen ID number {self.unseen[0]} beside an image, so nothing is recorded",
                 remedy=f"check its spelling; if it is the ID that was erased, add {UNKNOWN_ID}",
             )
-        unlisted = unlisted_uploads(self._holders, self.requests)
-        if unlisted or new.patients or new.models:
-            new.patients.update(*map(lookup.digests, order.patients))
+        unlisted = list[Upload]()
+        for patient, uploads in zip(order.patients, holders, strict=True):
+            if remaining := unlisted_uploads(uploads, self.requests):
+                unlisted += remaining
+                new.patients |= lookup.digests(patient)
+        if new.patients:
             new.vectors, new.results = unknown_uploads(lookup.state.ledger, account)
             new.vectors.update((upload.base, upload.sha256) for upload in unlisted if not upload.version)
             new.results.update(upload.version for upload in unlisted if upload.version)
@@ -94,7 +95,8 @@ class Plan:
             raise UsageError(f"the agent has not forgotten an erasure called {self.order.repeats!r}", remedy=remedy)
         return forgotten.get(self.order.repeats)
 
-    def _add_patient(self, number: int, answer: Answer) -> None:
+    def _add_patient(self, number: int, answer: Answer) -> list[Upload]:
+        """Exclude a patient, and return the uploads that must be withdrawn for them."""
         lookup, order = self.lookup, self.order
         exclusion = self._build_exclusion(answer.id)
         self.people |= lookup.export.find(exclusion)
@@ -107,15 +109,17 @@ class Plan:
         is_accepted = UNKNOWN_ID in order.options and bool(is_doubtful or order.repeats)
         if not (answer.is_seen or order.images or is_accepted):
             self.unseen.append(number)
-            return
+            return []
         findings = [lookup.find(exclusion.ids | exclusion.named, exclusion.images)]
         findings += [] if OTHER_PERSON in order.options else answer.other_spellings
         # An earlier request has listed whatever might hold the patient, and later uploads were made without them.
         is_first = is_new and not order.repeats
+        holders = list[Upload]()
         for finding in findings:
             uploads = lookup.uploads if is_first and is_doubtful else finding.uploads
-            self._holders += [upload for upload in uploads if is_first or upload.uses]
+            holders += [upload for upload in uploads if is_first or upload.uses]
             self._request.models.update(fit.name for fit in finding.personalised_models if is_new and fit.is_stored)
+        return holders
 
     def _is_new(self, answer: Answer, exclusion: Exclusion) -> bool:
         """Whether the order says more of a patient than an earlier erasure has."""

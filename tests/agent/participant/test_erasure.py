@@ -368,6 +368,16 @@ def test_each_request_has_its_own_list_and_a_repeat_only_shortens_it(members, re
     assert {vector.sha256 for vector in receiver.records.withdrawn_vectors("north")} == listed_digests(earlier)
 
 
+def test_finished_erasure_stays_complete_if_a_later_list_names_its_patient_again(alone):
+    first = pick(alone)
+    erase(alone, first, days=0)
+    alone.run(2)
+    second = pick(alone)
+    erase(alone, first, second)
+    assert [record.is_complete for record in answer(alone, first).erasures] == [True]
+    assert [record.is_complete for record in answer(alone, second).erasures] == [False]
+
+
 def test_patient_of_no_upload_costs_no_withdrawal(members, receiver):
     north, _ = members
     north.run(1)
