@@ -16,6 +16,7 @@ from urllib.request import (  # type: ignore[attr-defined]
 )
 
 from datavector.errors import Unreachable, UsageError
+from datavector.utils.hosts import is_loopback
 
 
 def find_proxy(address: str) -> str | None:
@@ -36,7 +37,7 @@ def find_proxy(address: str) -> str | None:
     exclusions = re.split(r"[\s,;]+", proxies.get("no", ""))
     # urllib writes "*.example.org" as ".example.org".
     urllib_exclusions = {"no": ",".join(entry.replace("*.", ".") for entry in exclusions)}
-    if not proxy or _is_loopback(host):
+    if not proxy or is_loopback(host):
         return None
     if proxy_bypass_environment(address, urllib_exclusions) or _matches_network_or_glob(host, exclusions):
         return None
@@ -125,12 +126,6 @@ def _proxy_error(address: str, proxy: SplitResult, problem: str, remedy: str = "
     return Unreachable(
         f"the aggregator at {address} is not reachable ({reason})", remedy=remedy, reason=f"{reason}: {remedy}"
     )
-
-
-def _is_loopback(host: str) -> bool:
-    with suppress(ValueError):
-        return ip_address(host).is_loopback
-    return host == "localhost"
 
 
 def _matches_network_or_glob(host: str, exclusions: Iterable[str]) -> bool:

@@ -33,6 +33,7 @@ from datavector.pki.certificate import AGGREGATOR, RELEASES, validate_name
 from datavector.pki.helm_values import LOOPBACK_NAMES, split_address
 from datavector.release.card_fields import MAX_STATEMENT_CHARS
 from datavector.utils.fs import atomic_write, is_empty_folder
+from datavector.utils.hosts import is_loopback
 from datavector.utils.paths import exists, is_file
 
 CERTS = "certs"
@@ -83,6 +84,8 @@ class StartKit:
         settings: dict[str, Any] = {"hospital": hospital, "aggregator": address, "state": "state"}
         settings["tls"] = _key_settings(hospital) | {"ca": f"{CERTS}/ca.crt"}
         settings["data"] = {"path": images}
+        if self.is_trial:  # a trial runs several updates on one day
+            settings["training"] = {"max_retrains_per_day": 100}
         write_toml(folder / "agent.toml", settings | other_settings)
 
     def _key_pair(self, name: str) -> tuple[Path, Path]:
@@ -155,11 +158,11 @@ def _parse_hospitals(arguments: Sequence[str], *, is_trial: bool) -> dict[str, s
 
 def _interface(host: str) -> str:
     """Return the address to listen on. An aggregator with a loopback address is not open to other machines."""
-    if host in LOOPBACK_NAMES:
+    if not is_loopback(host):
+        return "[::]" if ":" in host else "0.0.0.0"  # noqa: S104
+    if host.lower() == "localhost":
         return "127.0.0.1"
-    if host == "::1":
-        return "[::1]"
-    return "[::]" if ":" in host else "0.0.0.0"  # noqa: S104
+    return f"[{host}]" if ":" in host else host
 
 
 def _key_settings(name: str) -> dict[str, str]:

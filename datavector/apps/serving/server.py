@@ -16,7 +16,6 @@ from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from ipaddress import ip_address
 from pathlib import Path
 from typing import Any
 
@@ -37,6 +36,7 @@ from datavector.pki.certificate import expiry_timestamp
 from datavector.release import DEFAULT_MAX_STALE_DAYS, MODEL_FILE
 from datavector.release.signature import Trust
 from datavector.status.overview import MAX_HEARTBEAT_AGE
+from datavector.utils.hosts import is_loopback
 from datavector.utils.log import LogFormatName, LogLevelName, configure_logging
 from datavector.utils.open_files import raise_open_file_limit
 from datavector.utils.paths import is_file
@@ -298,7 +298,7 @@ def check_addresses(options: ServerOptions) -> None:
                 f"{address} names no host",
                 remedy="give HOST:PORT; 127.0.0.1 is for this machine alone, and 0.0.0.0 for all networks",
             )
-        if _is_loopback(host):
+        if is_loopback(host):
             continue
         if not (options.tokens or options.is_open):
             raise UsageError(
@@ -307,13 +307,6 @@ def check_addresses(options: ServerOptions) -> None:
             )
         if not options.certificate:
             logger.warning("images and tokens can be read on their way to %s; give --certificate and --key", address)
-
-
-def _is_loopback(host: str) -> bool:
-    try:
-        return host == "localhost" or ip_address(host).is_loopback
-    except ValueError:
-        return False
 
 
 def _allow_many_connections() -> None:

@@ -81,11 +81,20 @@ def test_trial_gives_each_hospital_only_its_own_key_and_no_port(init):
         assert settings.metrics_port == 0
 
 
+@pytest.mark.parametrize(("options", "limit"), [((), 3), (("--trial",), 100)])
+def test_only_a_trial_raises_the_daily_limit_on_retrainings(init, options, limit):
+    init(*options, "--hospital", "north", "--hospital", "south")
+    assert AgentSettings.load(Path("study/north/agent.toml"), {}).training.max_retrains_per_day == limit
+
+
 @pytest.mark.parametrize(
     ("address", "listen"),
     [
         ("localhost:9443", "127.0.0.1:9443"),
+        ("LOCALHOST:9443", "127.0.0.1:9443"),
+        ("127.0.1.1:9443", "127.0.1.1:9443"),
         ("[::1]:9443", "[::1]:9443"),
+        ("[0:0:0:0:0:0:0:1]:9443", "[0:0:0:0:0:0:0:1]:9443"),
         ("merge.example.org:9443", "0.0.0.0:9443"),
         ("[2001:db8::1]:9443", "[::]:9443"),
     ],
