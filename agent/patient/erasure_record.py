@@ -12,7 +12,7 @@ from agent.withdrawal import own_model_files
 from datavector.utils.clock import utc_now
 from datavector.utils.paths import exists, is_dir
 
-OLDER_VERSIONS = "older versions with these uploads are revoked too, although the aggregator no longer lists them"
+OLDER_VERSIONS = "any older version with these uploads is revoked too, even if the aggregator no longer lists it"
 UNLISTED = "no request lists an upload that has the patient, so run `datavector patient erase` again"
 UNSENT = "the aggregator has NOT confirmed the request, so run the agent"
 WAITING = (

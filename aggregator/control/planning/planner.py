@@ -37,7 +37,7 @@ def update_scope(policy: str) -> str:
 
 
 def plan_round(snapshot: Snapshot, now: datetime, *, failed_scopes: Collection[str] = ()) -> dict[str, list[Action]]:
-    """Return the actions of the first step below that has work to do, by scope.
+    """Return the next actions, by scope. Each of the steps 1 to 3 below holds up all later ones while it has work.
 
     The caller executes the actions, takes a new snapshot, and calls this again until no work is left.
 

@@ -138,7 +138,8 @@ def keeping_images(state: PolicyState, is_interval_running: bool) -> set[str]:
     retraining = {
         name for name in asked if request and not state.agent(name).training_decline_cause(request.generation)
     }
-    return state.first_vectors.keys() - (set(update.missed_collection or ()) - retraining - waiting)
+    may_upload = set(update.missed_collection or ()) - retraining - waiting
+    return state.first_vectors.keys() - may_upload
 
 
 def _awaiting(

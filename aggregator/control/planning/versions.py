@@ -215,7 +215,7 @@ def _quarantine(outliers: Mapping[str, str], state: PolicyState, now: datetime) 
 
 
 def _end_interim(state: PolicyState) -> list[Action]:
-    """Unmark the versions of an update that has ended. If another has replaced it, that one finishes its parents."""
+    """Unmark the interim versions once no update runs. While one does, unmark only earlier updates' last models."""
     update = state.policy.status.update
     interim = [version for version in state.versions if version.status.is_interim]
     if update and update.is_running:
