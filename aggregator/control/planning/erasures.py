@@ -3,7 +3,8 @@
 A withdrawal revokes every model with the withdrawn vectors. So the hospital schedules it, and an update first builds a
 model without the listed vectors. They are withdrawn once no model with them is in use, or else at the deadline.
 
-Tests: tests/aggregator/receiver/test_erasures.py, tests/histories/test_erasures.py.
+Tests: tests/aggregator/control/planning/test_erasures.py, tests/aggregator/receiver/test_erasures.py,
+tests/histories/test_erasures.py.
 """
 
 from datetime import datetime, timedelta

@@ -136,6 +136,21 @@ def test_running_update_is_replaced_only_if_its_merge_is_no_longer_wanted(event,
     assert latest(planner) == ((2, reason) if reason else (1, UpdateReason.FIRST_MODEL))
 
 
+def test_no_next_update_is_due_while_one_runs():
+    planner = Planner(expectedMembers=[*"abc"])
+    planner.upload("a")
+    assert planner.status.next_update.reason is None
+
+
+def test_administrators_action_stays_the_reason_of_an_update_until_it_merges():
+    planner = Planner.with_model()
+    planner.edit(generations={"minHospitals": 3})
+    choices = planner.update.choices
+    assert choices is not None
+    planner.have_nothing_new("abc")
+    assert planner.update.choices != choices
+
+
 def test_collecting_adapts_to_an_administrators_action_without_a_restart():
     planner = Planner.with_model()
     planner.upload("ab")

@@ -615,3 +615,33 @@ def test_hospitals_may_correct_their_images_after_a_failed_merge():
     planner.failing = {0}
     planner.upload("ab")
     assert planner.status.keeping_images == ()
+
+
+def test_hospitals_keep_their_images_once_the_collected_vectors_are_being_merged():
+    planner = Planner(expectedMembers=[*"ab"])
+    planner.ends_jobs = False
+    planner.upload("ab")
+    assert planner.status.keeping_images == ("a", "b")
+
+
+def test_hospital_that_missed_the_collection_and_declines_retraining_may_send_its_vector():
+    planner = collecting()
+    planner.wait(DAY)
+    planner.report("c", retraining_refusal="training.retrain")
+    assert (planner.update.step, planner.status.keeping_images) == (RETRAINING, ("a", "b"))
+
+
+@pytest.mark.parametrize(("is_top_up", "asked"), [(True, "a"), (False, "")])
+def test_lost_file_is_trained_again_only_if_it_is_a_top_up(is_top_up, asked):
+    planner = collecting("bc", "abcd")
+    planner.upload("a", top_up_of=1 if is_top_up else None)
+    planner.change(without_file(planner.vector("a-3")))
+    assert planner.asked == asked
+
+
+def test_retraining_merges_only_vectors_of_its_generation():
+    planner = retraining(generations={"most": 2})
+    planner.retrain("abc")
+    planner.retrain("ab")
+    planner.wait(DAY)
+    assert planner.merges[-1] == "a-3 b-3"
