@@ -251,6 +251,15 @@ def test_corrected_vector_begins_an_update_after_a_failed_merge(failed):
     assert failed.merges[-1] == "a-4 b-3"
 
 
+def test_method_whose_merge_has_failed_is_applied_to_new_data_without_the_minimum_interval():
+    planner = paced()
+    planner.failing = {0}
+    planner.edit(method={"name": "mean"})
+    planner.have_nothing_new("abc")
+    planner.upload("a")
+    assert latest(planner) == (3, UpdateReason.ADMIN_ACTION)
+
+
 def test_updates_failed_version_does_not_expire(failed):
     assert expired_resources([failed.state.policy], failed.state.versions, (), on_disk=(), now=at(1000 * DAY)) == []
 
