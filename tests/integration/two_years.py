@@ -184,7 +184,7 @@ class TwoYears:
         self._wait_for_only(late, StepName.COLLECTING)
         missing = f"Missing west : withdrawn. {late} : not moved"
         self.until(lambda: missing in self._page(), missing)
-        assert self._predict("nevus")["model"]["version"] == served
+        assert self._answering_version() == served
         self._restart(late)
         self.check()
 
@@ -193,6 +193,7 @@ class TwoYears:
         self._stop(hospital)
         assert served in self.consortium.run(hospital, "withdraw", "--yes").succeed()
         self.until(lambda: not (self.store / "releases" / served).exists(), "the revocation")
+        self.until(lambda: self.status().update.version != served, "the status, which follows the revocation")
 
     # --- The truth
 
@@ -209,8 +210,12 @@ class TwoYears:
         assert patients == dict.fromkeys(sizes, TEST_PATIENTS * len(self.classes))
 
         self.until(lambda: f"{release['version']} is served" in self._page(), "the page to name the model")
-        self.until(lambda: self._predict("nevus")["model"]["version"] == release["version"], "the server to load it")
-        assert [self._predict(label)["classes"][0]["label"] for label in self.classes] == self.classes
+        self.until(lambda: self._answering_version() == release["version"], "the server to load it")
+        for label in self.classes:
+            answers = [self._predict(image) for image in (self._images("north") / "test" / label).iterdir()]
+            classified = [answer for answer in answers if answer["status"] != "out_of_distribution"]
+            assert len(classified) >= TEST_PATIENTS / 2  # the detector refuses a few images of the right kind
+            assert {answer["classes"][0]["label"] for answer in classified} == {label}
         report = self._page(f"/releases/{release['version']}/report.html")
         assert f"trained on {sum(sizes.values())} images of {len(sizes)} hospitals" in report
         card = (self.store / "releases" / POLICY_NAME / "MODEL_CARD.md").read_text().replace("\\", "")
@@ -247,8 +252,10 @@ class TwoYears:
         with DIRECT.open(self.url + path) as response:
             return " ".join(re.sub(r"<[^>]+>", " ", response.read().decode()).split())
 
-    def _predict(self, label: str) -> dict:
-        image = min((self._images("north") / "test" / label).iterdir())
+    def _answering_version(self) -> str:
+        return self._predict(min(self._images("north").glob("test/*/*")))["model"]["version"]
+
+    def _predict(self, image: Path) -> dict:
         with DIRECT.open(f"{self.url}/api/v1/predict", image.read_bytes()) as response:
             return json.load(response)
 
