@@ -107,6 +107,14 @@ def evaluate(state: PolicyState, update: UpdateStatus, now: datetime) -> Step:
     return Step(update.changed(waits_until=deadline), is_over=now >= deadline or not update.awaited_hospitals)
 
 
+def request_between_updates(state: PolicyState) -> TrainingRequest | None:
+    """Keep asking the hospitals that a lost top-up has left without a first vector, so that they can join again."""
+    left_out = _with_lost_top_up(state).difference(state.first_vectors, state.withdrawn_hospitals)
+    if state.is_paused or not left_out:
+        return None
+    return TrainingRequest(generation=0, hospitals=_sequences(state, left_out))
+
+
 def retraining_limit(update: UpdateStatus, now: datetime) -> datetime:
     """Return when a retraining that still lacks enough is skipped."""
     return discard_future(update.step_started_at, now) + MAX_RETRAINING
@@ -193,9 +201,7 @@ def _top_up_request(
     """Ask for the top-ups that the cohort lacks, once waiting for members' new data cannot make them needless."""
     if state.is_paused:
         return None
-    # An agent keeps no copy of a top-up, so one whose file is lost has to be trained again.
-    newest = by_hospital(vector for vector in state.vectors.oldest_first if not vector.spec.start)
-    lost = {name for name, vector in newest.items() if vector.spec.top_up_of and not vector.status.stored_at}
+    lost = _with_lost_top_up(state)
     candidates = set[str]()
     if merge and top_ups > 0:
         candidates = top_up_hospitals(state) - with_new_vector(state, merge.added_inputs) - _quarantined(state, update)
@@ -210,6 +216,12 @@ def _top_up_request(
         candidates=_sequences(state, candidates - lost),
         top_ups=max(top_ups, 0),
     )
+
+
+def _with_lost_top_up(state: PolicyState) -> set[str]:
+    """Return the hospitals whose top-up has no file. An agent keeps no copy of it, and so has to train it again."""
+    newest = by_hospital(vector for vector in state.vectors.oldest_first if not vector.spec.start)
+    return {name for name, vector in newest.items() if vector.spec.top_up_of and not vector.status.stored_at}
 
 
 def _merge(

@@ -12,7 +12,14 @@ from datetime import datetime
 
 from aggregator.control.planning.actions import Action, CreateVersion, SaveStatus, SaveUpdate, WakeAt
 from aggregator.control.planning.policy_state import PolicyState
-from aggregator.control.planning.steps import Step, collect, evaluate, retrain, retraining_limit
+from aggregator.control.planning.steps import (
+    Step,
+    collect,
+    evaluate,
+    request_between_updates,
+    retrain,
+    retraining_limit,
+)
 from aggregator.control.planning.update_start import admin_choices, next_update, reason_to_begin, reason_to_merge
 from aggregator.control.planning.versions import mark_as_last, reset_to_pending
 from aggregator.resources.update import Outcome, StepName, TrainingRequest, UpdateReason, UpdateStatus
@@ -133,7 +140,8 @@ def _idle(state: PolicyState, now: datetime) -> list[Action]:
     version = state.by_name.get(update.version) if update else None
     if update and update.outcome is Outcome.HELD_BACK and version and version.is_served:
         return _save(state, update.changed(outcome=Outcome.SERVED))
-    return _wake_at(next_update(state, now).not_before, now)
+    asking = _save(state, update, request_between_updates(state)) if update else []
+    return [*asking, *_wake_at(next_update(state, now).not_before, now)]
 
 
 def _save(state: PolicyState, update: UpdateStatus, request: TrainingRequest | None = None) -> list[Action]:

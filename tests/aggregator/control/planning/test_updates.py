@@ -639,6 +639,17 @@ def test_lost_file_is_trained_again_only_if_it_is_a_top_up(is_top_up, asked):
     assert planner.asked == asked
 
 
+@pytest.mark.parametrize(("has_first_vector", "asked"), [(False, "c"), (True, "")])
+def test_lost_top_up_is_asked_for_between_updates_if_its_hospital_has_no_other_first_vector(has_first_vector, asked):
+    planner = Planner.with_model("abc" if has_first_vector else "ab")
+    planner.edit(suspend=True)
+    planner.upload("c", top_up_of=1)
+    planner.change(without_file(planner.vector("c-3" if has_first_vector else "c-1")))
+    assert planner.asked == ""
+    planner.edit(suspend=False)
+    assert (planner.update.is_running, planner.asked) == (False, asked)
+
+
 def test_retraining_merges_only_vectors_of_its_generation():
     planner = retraining(generations={"most": 2})
     planner.retrain("abc")
