@@ -1,4 +1,4 @@
-"""Passes the training that a step asks for on to the hospitals that connect.
+"""Passes the training that the planner asks for on to the hospitals that connect.
 
 The planner names the hospitals that must train, and candidates for top-ups. Of these, the first that connect are
 asked, and only as many as the cohort needs.

@@ -131,7 +131,7 @@ class NextUpdate(FrozenModel):
 
 
 class TrainingRequest(FrozenModel):
-    """The training that a step asks for.
+    """The training that a step asks for, or between updates the top-ups that were lost.
 
     Each hospital comes with the highest sequence number of its vectors. One that has sent another vector since is no
     longer asked, so an outdated copy of the request makes nobody train twice.

@@ -1,7 +1,7 @@
 """The three steps of an update: whom each awaits, until when, what it asks for, and what it would merge.
 
 A member is awaited until it delivers, declines, has nothing new, is quarantined or has withdrawn. A step has *enough*
-if its merge would have `minHospitals` and a cohort.
+if its merge would have `minHospitals` and a cohort. Between updates, only lost top-ups are asked for.
 
 Tests: tests/aggregator/control/planning/test_updates.py.
 """
