@@ -31,6 +31,7 @@ from datavector.errors import (
     TryAgain,
     WrongLayout,
 )
+from datavector.utils.digest_cache import cached_sha256
 from datavector.wire.upload_chunks import CHUNK_BYTES, serialize_chunk
 from datavector.wire.v1.exchange_pb2 import (
     SentVector,
@@ -620,23 +621,26 @@ def test_commit_wakes_reconciler_even_if_call_is_cancelled(uploads, small_base, 
     assert wake_calls == [1]
 
 
-def test_withdrawal_during_recovery_of_unrecorded_blob_erases_it(uploads, small_base, vector):
+def test_withdrawal_during_recovery_of_unrecorded_blob_erases_it(uploads, small_base, vector, monkeypatch):
     uploads, store, records, _ = uploads
     data, info = vector
     announced = parse_announcement("north", small_base, info)
 
-    async def withdraw_meanwhile():
+    def withdraw_after_hashing(path):
+        digest = cached_sha256(path)
+        uploads.withdraw("north", WithdrawRequest())
+        return digest
+
+    async def recover():
         await uploads.begin(announced)
         blob = store.blob("north", info.sha256)
         blob.parent.mkdir(parents=True)
         blob.write_bytes(data)
-        recovery = asyncio.create_task(uploads.begin(announced))
-        await asyncio.sleep(0)
-        uploads.withdraw("north", WithdrawRequest())
-        await recovery
+        monkeypatch.setattr("aggregator.receiver.uploads.cached_sha256", withdraw_after_hashing)
+        await uploads.begin(announced)
 
     with pytest.raises(AlreadyWithdrawn):
-        asyncio.run(withdraw_meanwhile())
+        asyncio.run(recover())
     assert records.vectors() == []
     assert not store.blob("north", info.sha256).exists()
 
