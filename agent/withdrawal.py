@@ -8,18 +8,19 @@ from contextlib import suppress
 
 from agent.identity import RENAMING_GUIDE, Identity, SentVector, find_unlisted, record_withdrawn
 from agent.migrations import delete_old_heads
-from agent.patient.scheduling import erasure_messages, follow_account
+from agent.patient.scheduling import erasure_messages, follow_account, own_bases
 from agent.releases.revocation import end_models
 from agent.runtime import connect, open_agent, policy_name
 from agent.settings import AgentSettings
 from agent.state_folder import AGENT, UNCLAIMED_FILES, StateFolder
-from agent.transport.disclosure_ledger import EntryKind
+from agent.transport.disclosure_ledger import EntryKind, Ledger
 from agent.uploads import describe_withdrawal, list_uploads
 from datavector.artifacts.base_model import DIGEST_PATTERN
 from datavector.errors import DataVectorError, DiskFull, Interrupted, UsageError, rebuild_error
 from datavector.utils.console import format_count, format_list, print_line
 from datavector.utils.fs import claim_folder, is_empty_folder
 from datavector.utils.paths import exists
+from datavector.wire.poll_reply import vector_keys
 from datavector.wire.v1.exchange_pb2 import WithdrawReply
 
 WITHDRAW_RETRY_SECONDS = 300  # long enough for an aggregator restart, short enough for a waiting person
@@ -60,6 +61,7 @@ def withdraw(
             f"{error.message}; {nothing_leaves}, but the aggregator has NOT been told yet, or has not confirmed it",
             f"{first_step}run `datavector withdraw` again, until it says what was withdrawn",
         ) from error
+    _record_forgotten_uploads(state.ledger, base_digest, reply)
     end_models(state, reply.revoked_versions)
     unlisted = find_unlisted(state, agent.client.hospital, reply.vectors, base_digest)
     with suppress(DiskFull):  # only a later change of name needs this record
@@ -77,6 +79,17 @@ def withdraw(
     files = own_model_files(state)
     if files and base_digest in ("", state.read_announcement().base_digest):
         print_line(f"these still hold this hospital's own model; unless you rejoin, delete them: {', '.join(files)}")
+
+
+def _record_forgotten_uploads(ledger: Ledger, base_digest: str, reply: WithdrawReply) -> None:
+    """Add what the aggregator withdrew and a restored ledger lacks, so that the agent repeats all of the withdrawal."""
+    # A repetition speaks for each base model that it names, and another agent may work for the others.
+    bases = {base for base in own_bases(ledger, reply.account) if base_digest in ("", base)}
+    vectors = {vector for vector in vector_keys(reply.withdrawn) if vector[0] in bases}
+    vectors.difference_update(ledger.vectors(withdrawn=True))
+    results = set(reply.results).difference(ledger.withdrawn_results())
+    if vectors or results:
+        ledger.decide(EntryKind.WITHDRAWAL, base_digest, {"vectors": sorted(vectors), "results": sorted(results)})
 
 
 def own_model_files(state: StateFolder) -> list[str]:

@@ -253,6 +253,7 @@ class Ledger:
                 sent[entry.base, entry.sha256] = None
             elif entry.what == EntryKind.WITHDRAWAL:
                 withdrawn_since |= {vector: None for vector in sent if entry.base in ("", vector[0])}
+                withdrawn_since |= dict.fromkeys(map(tuple, (entry.payload or {}).get("vectors", ())))
             elif entry.what == EntryKind.AGGREGATOR_WITHDRAWAL:
                 withdrawn_since[entry.base, entry.sha256] = None
             elif entry.what == EntryKind.ERASURE_WITHDRAWAL and entry.payload:
@@ -269,6 +270,7 @@ class Ledger:
                 withdrawn.discard(entry.version)
             elif entry.what == EntryKind.WITHDRAWAL:
                 withdrawn.update(version for version, base in bases.items() if entry.base in ("", base))
+                withdrawn.update((entry.payload or {}).get("results", ()))
             elif entry.what == EntryKind.ERASURE_WITHDRAWAL and entry.payload:
                 withdrawn.update(entry.payload["results"])
         return sorted(withdrawn)

@@ -450,6 +450,7 @@ class Receiver:
         self._wake()
         call.add_log_fields(vectors=vectors, revoked=versions, reason=request.reason)
         reply.account.CopyFrom(self._accounts.describe(call.hospital))
+        reply.withdrawn.extend(self.resources.withdrawn_vectors(call.hospital))
         return reply
 
     def _lost_models(self, hospital: str, revoked: Collection[str]) -> Iterator[LostModel]:

@@ -269,20 +269,22 @@ class SentVector(_message.Message):
     def __init__(self, base_digest: _Optional[str] = ..., sha256: _Optional[str] = ...) -> None: ...
 
 class WithdrawReply(_message.Message):
-    __slots__ = ("vectors", "revoked_versions", "results", "lost_models", "lose_thresholds", "account")
+    __slots__ = ("vectors", "revoked_versions", "results", "lost_models", "lose_thresholds", "account", "withdrawn")
     VECTORS_FIELD_NUMBER: _ClassVar[int]
     REVOKED_VERSIONS_FIELD_NUMBER: _ClassVar[int]
     RESULTS_FIELD_NUMBER: _ClassVar[int]
     LOST_MODELS_FIELD_NUMBER: _ClassVar[int]
     LOSE_THRESHOLDS_FIELD_NUMBER: _ClassVar[int]
     ACCOUNT_FIELD_NUMBER: _ClassVar[int]
+    WITHDRAWN_FIELD_NUMBER: _ClassVar[int]
     vectors: _containers.RepeatedScalarFieldContainer[str]
     revoked_versions: _containers.RepeatedScalarFieldContainer[str]
     results: _containers.RepeatedScalarFieldContainer[str]
     lost_models: _containers.RepeatedCompositeFieldContainer[LostModel]
     lose_thresholds: _containers.RepeatedScalarFieldContainer[str]
     account: Account
-    def __init__(self, vectors: _Optional[_Iterable[str]] = ..., revoked_versions: _Optional[_Iterable[str]] = ..., results: _Optional[_Iterable[str]] = ..., lost_models: _Optional[_Iterable[_Union[LostModel, _Mapping]]] = ..., lose_thresholds: _Optional[_Iterable[str]] = ..., account: _Optional[_Union[Account, _Mapping]] = ...) -> None: ...
+    withdrawn: _containers.RepeatedCompositeFieldContainer[SentVector]
+    def __init__(self, vectors: _Optional[_Iterable[str]] = ..., revoked_versions: _Optional[_Iterable[str]] = ..., results: _Optional[_Iterable[str]] = ..., lost_models: _Optional[_Iterable[_Union[LostModel, _Mapping]]] = ..., lose_thresholds: _Optional[_Iterable[str]] = ..., account: _Optional[_Union[Account, _Mapping]] = ..., withdrawn: _Optional[_Iterable[_Union[SentVector, _Mapping]]] = ...) -> None: ...
 
 class LostModel(_message.Message):
     __slots__ = ("policy", "cohort_size", "lacks_top_ups")
