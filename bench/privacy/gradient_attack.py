@@ -24,6 +24,7 @@ from datavector.backbones.dinov2 import Dinov2
 from datavector.backbones.factory import build_model, preprocess
 from datavector.data import DecodedImages
 from datavector.training.augment import NUM_AUGMENTATION_PARAMS, augment_batch
+from datavector.training.device import choose_device
 from datavector.training.precision import autocast, training_dtype
 
 DAMPINGS = (0.1, 1.0, 10.0)  # noise calls for the larger ones
@@ -33,7 +34,6 @@ BATCH_VIEWS = 64
 MAX_POSITIONS = 200  # of a convolution's output; the earlier layers of a CNN would take gigabytes
 MIN_COLUMN_NORM = 0.01  # as a share of the median
 FLIP = 6  # index among the augmentation parameters
-CPU = torch.device("cpu")
 
 Change = Mapping[str, Tensor]
 """A difference of weights, by tensor name."""
@@ -76,26 +76,28 @@ class GradientAttack:
     def __init__(self, base: BaseModelFolder, offset: Change, outsiders: DecodedImages) -> None:
         torch.manual_seed(0)
         self.base = base
-        self.model = build_model(base).eval().requires_grad_(False)
+        self.device = choose_device("auto")
+        self.model = build_model(base).eval().requires_grad_(False).to(self.device)
         if isinstance(self.model, Dinov2):
             self.model.patch_dropout = base.recipe.patch_dropout
             self.model.train()
         for name, change in offset.items():
-            self.model.get_parameter(name).add_(change)
+            self.model.get_parameter(name).add_(change.to(self.device))
         one_hot = torch.eye(len(base.classes))
-        self.residuals = one_hot - one_hot[outsiders.labels].mean(dim=0)
+        self.residuals = (one_hot - one_hot[outsiders.labels].mean(dim=0)).to(self.device)
         self.outsiders = outsiders
 
     def score(self, candidates: DecodedImages, changes: Sequence[Change]) -> list[Scores]:
         """Score the candidates against each change. A part's score is the sum of its layers' standardised ones."""
         names = [name for name, change in changes[0].items() if change.any()]
+        changes = [{name: change[name].to(self.device) for name in names} for change in changes]
         directions = self._whiten(names, changes)
         products = defaultdict(list)
         for matrices, unnoised in self._gradients(names, candidates, CANDIDATE_VIEWS):
             gradients = {name: (outputs.mT @ inputs).flatten(1) for name, (inputs, outputs) in matrices.items()}
             gradients[Part.UNNOISED] = torch.cat([*unnoised.values()], dim=1)
             for layer, gradient in gradients.items():
-                products[layer].append((gradient @ directions[layer].T).double())
+                products[layer].append((gradient @ directions[layer].T).cpu().double())
 
         labels = candidates.labels.numpy()
         scores: list[Scores] = [defaultdict(lambda: np.zeros(len(labels))) for _ in changes]
@@ -123,12 +125,14 @@ class GradientAttack:
 
     def _gradients(self, names: Sequence[str], images: DecodedImages, views: int) -> Iterator[Gradients]:
         """Yield the gradients of the true class's margin, batch by batch."""
-        dtype = training_dtype(
-            CPU, self.base, "bfloat16" if torch.cpu.get_capabilities().get("avx512_bf16") else "auto"
-        )
+        has_bfloat16 = self.device.type == "cpu" and torch.cpu.get_capabilities().get("avx512_bf16")
+        dtype = training_dtype(self.device, self.base, "bfloat16" if has_bfloat16 else "auto")
         for batch in torch.split(torch.arange(len(images)), BATCH_VIEWS // views):
             pixels = self._draw_views(images.images[batch], views).requires_grad_()
-            with autocast(CPU, dtype), _Recorder({self.model.get_parameter(name): name for name in names}) as recorder:
+            with (
+                autocast(self.device, dtype),
+                _Recorder({self.model.get_parameter(name): name for name in names}) as recorder,
+            ):
                 logits = self.model(pixels)
             margin = (logits * self.residuals[images.labels[batch]].repeat_interleave(views, dim=0)).sum()
             outputs = torch.autograd.grad(margin, [call.output for call in recorder.calls])
@@ -150,10 +154,11 @@ class GradientAttack:
     def _draw_views(self, pixels: Tensor, views: int) -> Tensor:
         """Return mildly augmented, normalised copies of each image. If flips are allowed, half are flipped."""
         base = self.base
-        pixels = pixels.repeat_interleave(views, dim=0)
+        pixels = pixels.to(self.device).repeat_interleave(views, dim=0)
         params = torch.rand(len(pixels), NUM_AUGMENTATION_PARAMS) - 0.5
         params[:, FLIP] = torch.arange(len(pixels)) % 2 - 0.5
-        return preprocess(augment_batch(pixels, params, base.input.mirror, base.recipe.augmentation), base.input)
+        augmented = augment_batch(pixels, params.to(self.device), base.input.mirror, base.recipe.augmentation)
+        return preprocess(augmented, base.input)
 
 
 class _Call(NamedTuple):
@@ -242,7 +247,7 @@ def _column_norms(rows: Tensor) -> Tensor:
 
 
 def _whitener(correlations: Tensor, damping: float) -> Tensor:
-    identity = torch.eye(len(correlations))
+    identity = torch.eye(len(correlations), device=correlations.device)
     factor = torch.linalg.cholesky(correlations + damping * identity)
     whitener: Tensor = torch.linalg.solve_triangular(factor, identity, upper=False)
     return whitener
@@ -264,6 +269,6 @@ def _whiten_rows(changes: Tensor, gradients: Tensor) -> Tensor:
     gram = normalised @ normalised.T
     directions = []
     for damping in DAMPINGS:  # by the Woodbury identity, as there are far more weights than images
-        damped_gram = gram + damping * gram.diagonal().mean() * torch.eye(len(gram))
+        damped_gram = gram + damping * gram.diagonal().mean() * torch.eye(len(gram), device=gram.device)
         directions.append(changes - torch.linalg.solve(damped_gram, normalised @ changes.T).T @ normalised)
     return torch.cat(directions) / scale
