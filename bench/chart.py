@@ -1,14 +1,14 @@
 """Draw the README's chart, from the probabilities that `bench.recorded` keeps.
 
-    python -m bench.chart docs/results.svg DATA/skin-sites --recipe 126px-12-epochs
+    python -m bench.chart docs/results.svg DATA/knee DATA/skin-sites-224 --recipe 224px-12-epochs --seeds 0 1 2
 
-The data sets may be `knee` and `skin-sites`. The figures are those of `bench.accuracy`.
+The data sets may be `knee` and `skin-sites-224`. The figures are those of `bench.accuracy`.
 """
 
 from collections.abc import Iterator
 from pathlib import Path
 
-from bench.accuracy import ALONE, Column, score
+from bench.accuracy import ALONE, Column, average, score_seeds
 from bench.common.cli import create_parser
 from datavector.apps.simulation.experiment import POOLED_TRAINING, merged_name
 from datavector.apps.simulation.report.results import format_difference
@@ -17,8 +17,8 @@ from datavector.evaluation.bootstrap import AUROC_WITHIN
 MERGED = merged_name(1)
 PANELS = {  # the title of each column of `bench.accuracy.score`
     "knee": "Knee X-rays",
-    "skin-sites, elsewhere": "Skin, other clinics' patients",
-    "skin-sites": "Skin, a clinic's own patients",
+    "skin-sites-224, elsewhere": "Skin, other clinics' patients",
+    "skin-sites-224": "Skin, a clinic's own patients",
 }
 BARS = {ALONE: ("Alone", "#a8480b"), MERGED: ("Merged", "#1d5fa8"), POOLED_TRAINING: ("Pooled", "#66727c")}
 CAPTION = "AUROC in %. The bars run from 50, which is guessing, to 100. In brackets are paired 95% intervals."
@@ -70,8 +70,9 @@ def main() -> None:
     parser.add_argument("output", type=Path, help="the SVG file to write")
     parser.add_argument("data", type=Path, nargs="+", help="the data sets' folders")
     parser.add_argument("--recipe", required=True, help="see bench.recorded")
+    parser.add_argument("--seeds", type=int, nargs="+", default=[0], help="default: 0")
     arguments = parser.parse_args()
-    columns = score(arguments.data, arguments.recipe)
+    columns = average(score_seeds(arguments.data, arguments.recipe, arguments.seeds))
     arguments.output.write_text("\n".join(draw_chart(columns)) + "\n", encoding="utf-8")
 
 

@@ -38,7 +38,8 @@ from datavector.evaluation.patient_ids import PatientIds
 from datavector.labels import LABEL_SEPARATOR, Labels
 
 RESULTS = Path(__file__).with_name("results")
-FEDAVG = FedAvgOptions(rounds=10, learning_rate=2.5e-5).title
+FEDAVG_OPTIONS = FedAvgOptions(rounds=10, learning_rate=2.5e-5)
+FEDAVG = FEDAVG_OPTIONS.title
 SHARED_MODELS = {
     FED3R: RowKind.FED3R,
     PLAIN_SUM: RowKind.SUM,
@@ -88,8 +89,8 @@ class Recording:
         rows = [{"patient": row["file"], **row} for row in read_table(data / "manifest.csv")]
         samples = [row for row in rows if row["split"] == "test"]
         is_multilabel = any(LABEL_SEPARATOR in row["label"] for row in rows)
-        hospitals = sorted({row["hospital"] for row in rows} - {""})
-        owners = {alone_name(name): name for name in hospitals}
+        owners = alone_models(data)
+        hospitals = owners.values()
         kinds = dict.fromkeys(owners, RowKind.ALONE) | SHARED_MODELS
         logits = {}
         for model in (*kinds, *map(own_model_name, hospitals)):
@@ -162,8 +163,7 @@ def add_models(simulation: Path, predictions: Path, data: Path) -> str:
     if _trained_epochs(simulation) != 2 * base.recipe.epochs:  # these rows' names do not say how long they trained
         for model in (PERSONALISED, FEDAVG, POOLED_TRAINING):
             labels_by_model.pop(model, None)
-    recipe = recipe_name(base)
-    folder = RESULTS / data.name / (f"{recipe}-seed-{seed}" if seed else recipe)
+    folder = RESULTS / data.name / recipe_folder_name(recipe_name(base), seed)
     for model, labels in labels_by_model.items():
         by_image = {image: [float(row[f"{model}: {label}"]) for label in labels] for image, row in samples.items()}
         write_probabilities(folder, model, labels, by_image)
@@ -177,6 +177,20 @@ def recipe_name(base: BaseModelFolder) -> str:
     if base.architecture not in DINOV2_CONFIGS:
         name = f"{Path(base.architecture).stem}-{name}"
     return name if base.recipe.noise == default_min_noise(base) else f"{name}-noise-{base.recipe.noise}"
+
+
+def recipe_folder_name(recipe: str, seed: int) -> str:
+    return f"{recipe}-seed-{seed}" if seed else recipe
+
+
+def is_recorded(data: Path, recipe: str, model: str) -> bool:
+    return (RESULTS / data.name / recipe / _file_name(model)).is_file()
+
+
+def alone_models(data: Path) -> dict[str, str]:
+    """Return the hospitals of a data set, sorted, by the name of the model that each trains alone."""
+    hospitals = {row["hospital"] for row in read_table(data / "manifest.csv")} - {""}
+    return {alone_name(name): name for name in sorted(hospitals)}
 
 
 def write_probabilities(

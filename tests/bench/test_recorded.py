@@ -1,11 +1,12 @@
 """Recorded probabilities give the figures of the simulation that they are from."""
 
 import sys
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
-from bench import accuracy, recorded
+from bench import accuracy, record, recorded
 from bench.models import personalised, recorded_personalised
 from datavector import simulate
 from datavector.apps.simulation.experiment import FED3R, merged_name
@@ -18,6 +19,7 @@ from datavector.evaluation.bootstrap import AUROC_WITHIN
 from datavector.evaluation.patient_counts import softmax
 from tests.datavector.training.dinov2 import ARCHITECTURE, TINY_SHAPE
 from tests.files.lesions import synthesise
+from tests.harness.forking import popen
 
 RECIPE = "42px-12-epochs-10-steps"
 
@@ -84,6 +86,31 @@ def test_another_noise_and_seed_get_their_own_folder(data, tmp_path):
     output = tmp_path / "out"
     simulate_tiny(data, output, rows="base", seed=1, noise=0.16)
     assert recorded.add_models(output, output / PREDICTIONS_FILE, data) == f"{RECIPE}-noise-0.16-seed-1"
+
+
+def test_seeds_are_recorded_once_and_averaged(data, tmp_path, monkeypatch):
+    data = data.rename(tmp_path / "skin-tiny")
+    simulated_rows = []
+
+    def simulate_with_tiny_network(command, **options):
+        simulated_rows.extend(word for word in command if word.startswith("--rows"))
+        tiny = ["--architecture", ARCHITECTURE, "--weights", "random"]
+        return popen([*command[:2], "tests.harness.forked", *command[2:], *tiny], **options).wait()
+
+    monkeypatch.setattr(record, "subprocess", SimpleNamespace(call=simulate_with_tiny_network))
+    arguments = [data, "--seeds", 0, 1, "--size", 42, "--epochs", 1, "--output", tmp_path / "out", "--rows"]
+    for rows in (["fed3r"], ["fed3r", "alone"], ["alone"]):
+        monkeypatch.setattr(sys, "argv", ["bench", *map(str, arguments), *rows])
+        record.main()
+    assert simulated_rows == ["--rows=fed3r"] * 2 + ["--rows=alone"] * 2
+
+    by_seed = accuracy.score_seeds([data], "42px-1-epochs", [0, 1])
+    first, second, mean = (
+        columns["skin-tiny"][accuracy.ALONE].estimate(AUROC_WITHIN).value
+        for columns in (*by_seed, accuracy.average(by_seed))
+    )
+    assert first != second
+    assert mean == pytest.approx((first + second) / 2)
 
 
 def test_run_with_other_settings_is_not_recorded(data, tmp_path):
