@@ -8,7 +8,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
@@ -17,7 +17,7 @@ import torch
 from torch.nn import functional
 
 from bench.common.resources import fastest_seconds, resident_mib
-from bench.common.tables import print_table
+from bench.common.tables import format_columns
 from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModelFolder
 from datavector.backbones.factory import build_model, preprocess, set_training_mode
 from datavector.base_creation.create_base import create_base
@@ -50,13 +50,7 @@ def main() -> None:
                 Path(folder, "base"), architecture=architecture, classes=CLASSES, weights="random", size=size
             )
             columns[title] = measure(base, Path(folder))
-    print_columns("On the CPU", columns)
-
-
-def print_columns(heading: str, columns: Mapping[str, Mapping[str, str]]) -> None:
-    """Print a table that is given by columns, which all have the same rows."""
-    names = next(iter(columns.values()))
-    print_table(heading, columns, {name: [column[name] for column in columns.values()] for name in names})
+    print(format_columns("On the CPU", columns))
 
 
 def measure(base: BaseModelFolder, folder: Path) -> dict[str, str]:

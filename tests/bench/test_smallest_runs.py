@@ -21,7 +21,6 @@ from tests.files.lesions import synthesise
 SIMULATED = "{data}/referenced {data}/referenced/out"
 RECORDED = "{data}/recorded/skin-sites --recipe 126px-12-epochs-0.22.0"
 RANDOM_BASE = partial(create_and_warm_start, weights="random")
-TINY = {"architecture": "dinov2_small", "size": 42}
 # By benchmark: its arguments, the constants to reduce, and parts of its tables.
 SMALLEST = {
     "accuracy": (RECORDED, {}, "minus each row"),
@@ -35,7 +34,18 @@ SMALLEST = {
     "chart": ("{data}/chart.svg {data}/recorded/knee --recipe 70px-12-epochs", {}, "Merging: "),
     "speed.consent": ("--images 40", {}, "One objection"),
     "speed.cpu": ("", {"STEPS": 4}, "Ratio"),
-    "speed.gpu": ("", {"NETWORKS": {"all": TINY}, "GPU_ONLY_NETWORKS": {}}, "images/s"),
+    "speed.gpu": (
+        "--no-tests --weights random --output {data}/gpu.txt",
+        {
+            "gpu_training.ARCHITECTURES": {"Tiny": "dinov2_small"},
+            "gpu_training.SIZE": 42,
+            "gpu_inference.SIZE": 42,
+            "gpu_inference.FILE_SIZES": [60],
+            "gpu_inference.SECONDS": 0.1,
+        },
+        "Plain PyTorch loop",
+        "`serve` with 32",
+    ),
     "safeguards.guards": (SIMULATED, {}, "Forged vectors", "Negated"),
     "safeguards.merge_methods": (f"{SIMULATED} --methods sum", {}, "With noise"),
     "models.heatmaps": ("{release} --images 2", {}, "Random weights"),
@@ -103,7 +113,7 @@ def test_every_benchmark_has_a_smallest_run():
     root = Path(bench.__file__).parent
     files = [path.relative_to(root) for path in root.rglob("[a-z]*.py") if "\ndef main(" in path.read_text()]
     programs = {".".join(file.with_suffix("").parts) for file in files}
-    assert programs == SMALLEST.keys() | {"models.recorded_personalised"}  # see test_recorded.py
+    assert programs == SMALLEST.keys() | {"models.recorded_personalised", "record"}  # see test_recorded.py
 
 
 @pytest.mark.parametrize(
@@ -117,7 +127,7 @@ def test_benchmark_prints_its_table(name, data, tiny_release, monkeypatch, capsy
     arguments, constants, *expected = SMALLEST[name]
     module = import_module(f"bench.{name}")
     for constant, value in constants.items():
-        monkeypatch.setattr(module, constant, value)
+        monkeypatch.setattr(f"{module.__name__}.{constant}", value)
     monkeypatch.setitem(DINOV2_CONFIGS, "dinov2_small", TINY_SHAPE)
     monkeypatch.setattr("datavector.base_creation.create_and_warm_start.write_graph", write_graph_cached)
     monkeypatch.delitem(DEFAULT_REPOSITORIES, "dinov2_small")
