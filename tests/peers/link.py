@@ -29,6 +29,7 @@ class Link:
         self._mode: Mode = "open"
         self._open: set[socket.socket] = set()
         self._frozen: set[socket.socket] = set()
+        self._forwarders: set[threading.Thread] = set()
         self._cut_at: int | None = None
         self._then: Mode = "open"
         self._hang_ups = 0
@@ -60,6 +61,18 @@ class Link:
         forwards new ones.
         """
         with self._lock:
+            forwarders = [] if mode == "freeze" else [*self._forwarders]
+        self._switch(mode)
+        for forwarder in forwarders:  # a closed socket sends its reset only once no thread is reading it
+            forwarder.join()
+
+    def close(self) -> None:
+        with self._lock:
+            self._close_listener()
+            self._drop()
+
+    def _switch(self, mode: Mode) -> None:
+        with self._lock:
             self._mode = mode
             if mode == "freeze":
                 self._frozen |= self._open
@@ -69,11 +82,6 @@ class Link:
                 self._close_listener()
             if mode != "refuse" and self._listener.fileno() < 0:
                 self._listener = self._listen(int(self.address.rpartition(":")[2]))
-
-    def close(self) -> None:
-        with self._lock:
-            self._close_listener()
-            self._drop()
 
     def _listen(self, port: int) -> socket.socket:
         listener = socket.create_server(("127.0.0.1", port), backlog=16)
@@ -96,7 +104,7 @@ class Link:
                     with contextlib.suppress(OSError), self._tls.wrap_socket(client, server_side=True):
                         self._hang_ups -= 1
                     if not self._hang_ups:
-                        self.set(self._then)
+                        self._switch(self._then)
                     continue
                 host, _, port = self.target.rpartition(":")
                 try:
@@ -104,17 +112,30 @@ class Link:
                 except OSError:
                     _reset(client)
                     continue
+                forwarder = threading.Thread(target=self._forward, args=(client, server), daemon=True)
                 with self._lock:
                     self._open |= {client, server}
-                threading.Thread(target=self._pump, args=(client, server, True), daemon=True).start()
-                threading.Thread(target=self._pump, args=(server, client, False), daemon=True).start()
+                    self._forwarders.add(forwarder)
+                    forwarder.start()
+
+    def _forward(self, client: socket.socket, server: socket.socket) -> None:
+        """Forward both directions until they end. Then close the sockets, unless they are frozen."""
+        responses = threading.Thread(target=self._pump, args=(server, client, False), daemon=True)
+        responses.start()
+        self._pump(client, server, True)
+        responses.join()
+        with self._lock:
+            self._forwarders.discard(threading.current_thread())
+            for connection in {client, server} - self._frozen:
+                self._open.discard(connection)
+                connection.close()
 
     def _pump(self, source: socket.socket, sink: socket.socket, to_target: bool) -> None:
         with contextlib.suppress(OSError):
             while data := source.recv(1 << 16):
                 if to_target and self._cut_at is not None and self.sent + len(data) > self._cut_at:
                     self._cut_at = None
-                    self.set(self._then)
+                    self._switch(self._then)
                     self.was_cut.set()
                 if source in self._frozen:
                     return
