@@ -3,6 +3,11 @@
 Objects are plain JSON dicts. Only this module imports the `kubernetes` package, which supplies the server's address and
 the credentials: the Pod's service account, or else the file in KUBECONFIG.
 
+Every request has its own connection, because a pool can prolong an outage. A cut connection may leave an error in its
+thread's OpenSSL error queue, which Python's `ssl` does not clear. Until that thread makes a handshake, its reads raise
+BrokenPipeError on healthy connections too, and in a shared pool another thread may always reconnect first. A pool also
+keeps the connections that a firewall has silently dropped.
+
 Tests: tests/aggregator/cluster/test_outage.py, tests/aggregator/registries/test_refused_writes.py.
 """
 
@@ -28,7 +33,6 @@ from datavector.utils.paths import is_file
 TIMEOUT = urllib3.Timeout(connect=5, read=30)
 LIST_PAGE_SIZE = 500
 WATCH_TIMEOUT_SECONDS = 300
-MAX_CONCURRENT_REQUESTS = 2  # the reconciler and one background thread
 
 Object = dict[str, Any]
 EventType = Literal["ADDED", "MODIFIED", "DELETED"]
@@ -79,7 +83,6 @@ class KubernetesClient:
     def __init__(self, namespace: str | None = None) -> None:
         configuration = _load_configuration()
         configuration.retries = False
-        configuration.connection_pool_maxsize = 2 * MAX_CONCURRENT_REQUESTS + 5  # plus spares: a watch holds one
         self.namespace = namespace or _current_namespace()
         self.server = configuration.host
         self.request_count = 0
@@ -204,7 +207,7 @@ class KubernetesClient:
         url = "/".join(parts)
         if query:
             url += "?" + urlencode({key: value for key, value in query.items() if value})
-        headers = {"Accept": "application/json", "User-Agent": "datavector"}
+        headers = {"Accept": "application/json", "User-Agent": "datavector", "Connection": "close"}
         headers |= {header["key"]: header["value"] for header in self._client.configuration.auth_settings().values()}
         if body is not None:
             headers["Content-Type"] = "application/merge-patch+json" if method == "PATCH" else "application/json"

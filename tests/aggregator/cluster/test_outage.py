@@ -5,15 +5,20 @@ import os
 import re
 import time
 from collections.abc import Iterator
-from contextlib import closing
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
 import yaml
 
+from aggregator.cluster.api_client import KubernetesClient, ResourceKind
+from aggregator.resources.vector import DataVector
+from datavector.errors import ApiForbidden, ApiUnavailable
 from devcluster.local.control_plane import ControlPlane
 from devcluster.ports import free_port
 from tests.aggregator.cluster.policies import hasty_policy
+from tests.aggregator.samples import vector
 from tests.cluster.aggregation import (
     CLAIM,
     RunningOperator,
@@ -26,8 +31,10 @@ from tests.cluster.aggregation import (
     waiting_for,
 )
 from tests.cluster.fixtures import CRD_FOLDER, install_crds
+from tests.peers.link import Link
 
 OUTAGE_SECONDS = float(os.environ.get("OUTAGE_SECONDS", "10"))
+VECTORS = ResourceKind.from_resource(DataVector)
 
 
 @pytest.fixture(scope="module")
@@ -41,6 +48,21 @@ def cluster(programs: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterato
 @pytest.fixture(scope="module")
 def crds(cluster: ControlPlane) -> tuple[str, ...]:
     return install_crds(cluster)
+
+
+@pytest.fixture
+def link(cluster: ControlPlane, make_link) -> Link:
+    return make_link(cluster.url.removeprefix("https://"))
+
+
+@pytest.fixture
+def linked_kubeconfig(space, link: Link, tmp_path: Path) -> Path:
+    """The operator's kubeconfig, which reaches the API server through `link`."""
+    config = json.loads(space.grant("operator").read_text())
+    config["clusters"][0]["cluster"]["server"] = f"https://127.0.0.1:{link.address.rpartition(':')[2]}"
+    kubeconfig = tmp_path / "linked-kubeconfig"
+    kubeconfig.write_text(json.dumps(config))
+    return kubeconfig
 
 
 def hospitals(space, version: str) -> set[str]:
@@ -76,16 +98,11 @@ def test_operator_survives_api_server_outage_during_a_job(
 
 
 def test_deletion_during_network_partition_is_noticed_after_reconnect(
-    cluster, space, store, start_kubelet, start_operator, arrive, small_base, make_link, tmp_path
+    cluster, space, store, start_kubelet, arrive, small_base, link, linked_kubeconfig, tmp_path
 ):
     start_kubelet(volumes={CLAIM: store.root})
-    link = make_link(cluster.url.removeprefix("https://"))
-    kubeconfig = space.cluster.kubeconfig_of(space.name, "datavector-operator")
-    config = json.loads(kubeconfig.read_text())
-    config["clusters"][0]["cluster"]["server"] = f"https://127.0.0.1:{link.address.rpartition(':')[2]}"
-    kubeconfig.write_text(json.dumps(config))
     arrive(small_base, "north", "south", "west")
-    operator = RunningOperator(kubeconfig, space, store.root, tmp_path / "operator.log")
+    operator = RunningOperator(linked_kubeconfig, space, store.root, tmp_path / "operator.log")
     try:
         space.apply(manifest(hasty_policy(base="small", together=1)))
         (first,) = space.until(lambda: in_phase(space, "Ready"), why=operator.tail)
@@ -102,6 +119,43 @@ def test_deletion_during_network_partition_is_noticed_after_reconnect(
         assert hospitals(space, second) == {"north", "south"}
     finally:
         operator.close()
+
+
+@pytest.fixture
+def linked_api(space, linked_kubeconfig: Path, monkeypatch: pytest.MonkeyPatch) -> KubernetesClient:
+    """The operator's client, once it may read the vector north-1."""
+    record(space, vector("north"))
+    monkeypatch.setenv("KUBECONFIG", str(linked_kubeconfig))
+    api = KubernetesClient(space.name)
+
+    def is_authorised() -> bool:
+        with suppress(ApiForbidden):  # until the API server has noticed the new RoleBinding
+            return bool(api.get(VECTORS, "north-1"))
+        return False
+
+    space.until(is_authorised)
+    return api
+
+
+def test_thread_whose_connection_was_cut_recovers_when_another_thread_reconnects_first(link, linked_api):
+    """The cut leaves an error in this thread's OpenSSL error queue, which only a handshake in this thread clears."""
+    link.speed = 50_000  # the error shows only in a read that has to wait
+    changes = linked_api.watch(VECTORS, "0")
+    next(changes)
+    link.set("refuse")
+    with pytest.raises(ApiUnavailable):
+        next(changes)
+    link.set("open")
+    with ThreadPoolExecutor() as other_thread:
+        other_thread.submit(linked_api.get, VECTORS, "north-1").result()
+    for _ in range(5):  # on a busy machine, a response may be there before the read
+        assert linked_api.get(VECTORS, "north-1")["spec"]["hospital"] == "north"
+
+
+def test_request_succeeds_after_a_firewall_has_silently_dropped_all_connections(link, linked_api):
+    linked_api.get(VECTORS, "north-1")
+    link.set("freeze")
+    assert linked_api.get(VECTORS, "north-1")["spec"]["hospital"] == "north"
 
 
 def test_outdated_crds_are_reported_and_block_changes_until_upgraded(
