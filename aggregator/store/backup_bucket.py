@@ -5,7 +5,6 @@ Credentials, region, endpoint and CA come from the variables that the provider's
 The package `obstore` is the client for S3 and similar services.
 """
 
-import logging
 import os
 import re
 import ssl
@@ -24,8 +23,6 @@ from obstore.store import ObjectStore, from_url
 from aggregator.store.backup_target import MissingAtTarget, TargetError
 from datavector.errors import ConfigError
 from datavector.utils.fs import IO_BLOCK_BYTES
-
-logger = logging.getLogger(__name__)
 
 # All bytes in flight must be sent within UPLOAD_TIMEOUT, which sets a minimum link speed. To keep that low, files above
 # LARGE_FILE_BYTES are uploaded one at a time: 2 parts of 5 MiB in 20 minutes need 70 kbit/s.
@@ -59,22 +56,12 @@ class BucketTarget:
         if not url.startswith(("gs:", "az", "abfs", "adl:", "file:")):
             _clean_aws_variables()
             if ca_bundle := os.environ.get("AWS_CA_BUNDLE"):
-                certificates = _read_ca_bundle(Path(ca_bundle))
-                if supports_ca_bundle():
-                    options["root_certificate"] = certificates
-                else:
-                    logger.warning(
-                        "AWS_CA_BUNDLE is ignored: it needs obstore 0.11.1 or newer, and this is %s; "
-                        "for a private CA upgrade obstore, or set SSL_CERT_FILE",
-                        obstore.__version__,
-                    )
+                options["root_certificate"] = _read_ca_bundle(Path(ca_bundle))
+        upload_options = options | {"timeout": UPLOAD_TIMEOUT}  # no read timeout: the server is silent during an upload
+        download_options = options | {"timeout": DOWNLOAD_TIMEOUT, "read_timeout": READ_TIMEOUT}
         with self._translate_errors():
-            self._upload_client = _connect(url, options | {"timeout": UPLOAD_TIMEOUT}, retry_for=timedelta(minutes=10))
-            self._client = _connect(url, options | {"timeout": DOWNLOAD_TIMEOUT}, retry_for=timedelta(seconds=90))
-        # No read timeout for uploads, during which the server is silent. Older versions of obstore lack the option.
-        with suppress(*_OBSTORE_ERRORS):
-            options |= {"timeout": DOWNLOAD_TIMEOUT, "read_timeout": READ_TIMEOUT}
-            self._client = _connect(url, options, retry_for=timedelta(seconds=90))
+            self._upload_client = _connect(url, upload_options, retry_for=timedelta(minutes=10))
+            self._client = _connect(url, download_options, retry_for=timedelta(seconds=90))
 
     def put(self, path: str, content: IO[bytes], size: int) -> None:
         lock = self._large_upload_lock if size > LARGE_FILE_BYTES else nullcontext()
@@ -121,12 +108,6 @@ class BucketTarget:
             # obstore has no type for this. It needs CA certificates even for plain HTTP.
             remedy = _NO_CA_REMEDY if "builder error" in summary else _REMEDY
             raise TargetError(f"{self.name} cannot be used ({summary})", remedy=remedy) from error
-
-
-def supports_ca_bundle() -> bool:
-    """Return True if the installed obstore has the option `root_certificate`."""
-    version = tuple(int(number) for number in re.findall(r"\d+", obstore.__version__)[:3])
-    return version >= (0, 11, 1)
 
 
 def _connect(url: str, options: dict[str, Any], *, retry_for: timedelta) -> ObjectStore:

@@ -8,7 +8,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 
 from aggregator.store.backup import restore
-from aggregator.store.backup_bucket import BucketTarget, supports_ca_bundle
+from aggregator.store.backup_bucket import BucketTarget
 from aggregator.store.backup_target import TargetError
 from datavector.errors import ConfigError
 
@@ -81,15 +81,6 @@ def test_restore_if_empty_accepts_empty_bucket_but_not_missing_bucket(server, tm
         restore("s3://misspelt/site", tmp_path / "new", at=None, if_empty=True)
 
 
-def test_ca_bundle_is_ignored_with_warning_on_older_obstore(server, authority, monkeypatch, caplog):
-    if supports_ca_bundle():
-        monkeypatch.setattr("obstore.__version__", "0.11.0")
-    monkeypatch.setenv("AWS_CA_BUNDLE", str(authority / "ca.crt"))
-    assert BucketTarget("s3://copies/site").list_sizes("copies") == {}
-    assert "needs obstore 0.11.1 or newer" in caplog.text
-
-
-@pytest.mark.skipif(not supports_ca_bundle(), reason="needs obstore 0.11.1")
 def test_private_ca_is_trusted_only_with_aws_ca_bundle(server, authority, monkeypatch):
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(authority / "aggregator.crt", authority / "aggregator.key")
