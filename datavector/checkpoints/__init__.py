@@ -1,7 +1,7 @@
 """Load, align and write third-party checkpoints, for `datavector base create` and `datavector merge`.
 
-`load_checkpoint` accepts safetensors and PyTorch files, sharded checkpoints and `save_pretrained` folders. It needs no
-torch, never executes code from a file, and reads tensor data only on demand.
+`load_checkpoint` accepts safetensors and PyTorch files, sharded checkpoints and `save_pretrained` folders. It never
+executes code from a file. Only PyTorch files need torch.
 """
 
 from datavector.checkpoints.loader import Checkpoint, load_checkpoint

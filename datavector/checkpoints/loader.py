@@ -5,20 +5,25 @@ import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from pickle import UnpicklingError
 
 from safetensors import SafetensorError, safe_open
 
 from datavector.checkpoints.locate import ACCEPTED_PATHS, find_checkpoint_file, read_shard_index, split_key
-from datavector.checkpoints.pytorch_file import SAVE_STATE_DICT, PyTorchFile, read_pytorch_file
-from datavector.checkpoints.state_dict import flatten, select_state_dict
 from datavector.checkpoints.stored_tensor import DTYPES, StoredTensor
-from datavector.checkpoints.unpickler import PickledTensor
 from datavector.errors import ArtifactError
 from datavector.utils.console import format_list
+from datavector.utils.extras import requires_extra
 from datavector.utils.fs import sha256_file
 
 GIT_LFS_POINTER = b"version https://git-lfs"
+ZIP_MAGIC = b"PK\x03\x04"  # torch.save since PyTorch 1.6
+LEGACY_MAGIC = 0x1950A86A20F9469CFC6C.to_bytes(10, "little")  # before that
+TAR_MAGIC = b"ustar"  # until 2017, as in torchvision's first ImageNet weights
+TAR_MAGIC_OFFSET = 257
 COPY_AGAIN = "download or copy it again"
+SAVE_STATE_DICT = "save the weights with torch.save(model.state_dict(), FILE), or as .safetensors"
+SAVE_AGAIN = "if you trust it, open it with torch.load(FILE, weights_only=False), and torch.save only its state dict"
 
 
 @dataclass(frozen=True)
@@ -45,7 +50,7 @@ class Checkpoint:
 
 
 def load_checkpoint(source: str | Path) -> Checkpoint:
-    """Open a checkpoint, without reading its tensor data or executing code from it.
+    """Open a checkpoint, without executing code from it.
 
     Args:
         source: a safetensors or PyTorch file, a shard index, or a folder with one of these. A suffix `#KEY` selects
@@ -53,6 +58,7 @@ def load_checkpoint(source: str | Path) -> Checkpoint:
 
     Raises:
         ArtifactError: the checkpoint is missing, damaged, or has no named tensors.
+        UsageError: it is a PyTorch file, and torch is not installed.
     """
     path, key = split_key(source)
     file = find_checkpoint_file(path)
@@ -78,25 +84,21 @@ def _load_shards(index: Path, key: str) -> Checkpoint:
 
 def _load_file(file: Path, key: str) -> Checkpoint:
     with file.open("rb") as stream:
-        first_bytes = stream.read(64)
+        first_bytes = stream.read(512)
     if not first_bytes:
         raise ArtifactError(f"{file} is empty", remedy=COPY_AGAIN)
     if first_bytes.startswith(GIT_LFS_POINTER):
         raise ArtifactError(f"{file} is a Git LFS pointer, not the weights", remedy="run `git lfs pull` in its folder")
     if first_bytes[8:9] == b"{":  # the JSON header follows its own length
         return _load_safetensors(file, key)
-    try:
-        pytorch_file = read_pytorch_file(file)
-        if pytorch_file is None:
-            raise ArtifactError(f"{file} is neither a safetensors file nor from torch.save", remedy=ACCEPTED_PATHS)
-        return _load_state_dict(pytorch_file, key)
-    except ArtifactError:
-        raise
-    except Exception as error:  # unpickling damaged bytes can raise nearly anything
+    is_zip = first_bytes.startswith(ZIP_MAGIC)
+    if is_zip or LEGACY_MAGIC in first_bytes[:32]:
+        return _load_pytorch(file, key, is_zip=is_zip)
+    if first_bytes.startswith(TAR_MAGIC, TAR_MAGIC_OFFSET):
         raise ArtifactError(
-            f"{file} is truncated, damaged or unsupported ({type(error).__name__}: {str(error)[:200]})",
-            remedy=f"{COPY_AGAIN}; or {SAVE_STATE_DICT}",
-        ) from error
+            f"{file} is a tar archive, which torch cannot load safely", remedy=f"unpack it; or, {SAVE_AGAIN}"
+        )
+    raise ArtifactError(f"{file} is neither a safetensors file nor from torch.save", remedy=ACCEPTED_PATHS)
 
 
 def _load_safetensors(file: Path, key: str) -> Checkpoint:
@@ -120,23 +122,31 @@ def _load_safetensors(file: Path, key: str) -> Checkpoint:
     return Checkpoint(file, _select(tensors, key, file), key, metadata)
 
 
-def _load_state_dict(file: PyTorchFile, key: str) -> Checkpoint:
+def _load_pytorch(file: Path, key: str, *, is_zip: bool) -> Checkpoint:
+    with requires_extra("merge,torch", f"reading {file} needs torch, unlike reading a .safetensors file"):
+        from datavector.checkpoints.pytorch_file import read_pytorch_file
+        from datavector.checkpoints.state_dict import flatten, select_state_dict
+        from datavector.checkpoints.torch_tensors import from_torch
+    try:
+        content = read_pytorch_file(file, is_zip=is_zip)
+        other_keys: list[str] = []
+        if not key:
+            key, other_keys = select_state_dict(content)
+        state_dict = _select(flatten(content), key, file)
+        tensors = {name: from_torch(tensor, name, file) for name, tensor in state_dict.items()}
+    except ArtifactError:
+        raise
+    except Exception as error:  # unpickling damaged bytes can raise nearly anything
+        # torch wraps the reason for a refusal in paragraphs of advice.
+        cause = error.__context__ if isinstance(error.__context__, UnpicklingError) else error
+        raise ArtifactError(
+            f"{file} is truncated, damaged or unsupported ({type(cause).__name__}: {str(cause)[:200]})",
+            remedy=f"{COPY_AGAIN}; or, {SAVE_AGAIN}",
+        ) from error
     notes = []
-    if not key:
-        key, other_keys = select_state_dict(file.content)
-        if other_keys:
-            notes.append(
-                f"{file.path}: using {key}, not {format_list(other_keys)}; to choose, give {file.path}#{other_keys[0]}"
-            )
-    tensors = {}
-    for name, leaf in _select(flatten(file.content), key, file.path).items():
-        if not isinstance(leaf, PickledTensor):
-            raise ArtifactError(
-                f"{file.path}: {name} is not a dense tensor with data ({leaf.global_name})",
-                remedy="save the weights unquantised, dense and gathered on one device",
-            )
-        tensors[name] = file.locate(leaf)
-    return Checkpoint(file.path, tensors, key, notes=tuple(notes))
+    if other_keys:
+        notes.append(f"{file}: using {key}, not {format_list(other_keys)}; to choose, give {file}#{other_keys[0]}")
+    return Checkpoint(file, tensors, key, notes=tuple(notes))
 
 
 def _select[T](tensors: dict[str, T], key: str, file: Path) -> dict[str, T]:

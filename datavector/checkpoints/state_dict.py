@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from datavector.checkpoints.unpickler import PickledTensor, Placeholder
+from torch import Tensor
 
 # Keys under which training frameworks store the weights, in order of preference. The EMA copy comes last.
 STATE_DICT_KEYS = (
@@ -14,9 +14,6 @@ STATE_DICT_KEYS = (
 TRAINING_STATE_KEY = re.compile(
     r"(^|_)(opt|optim|optimi[sz]ers?|schedulers?|scaler|rng|callbacks|loops|hyper_parameters|hparams|args)(_|$)"
 )
-
-# A tensor, or the placeholder of one that cannot be read: sparse, quantised, distributed or on the meta device.
-Leaf = PickledTensor | Placeholder
 
 
 def select_state_dict(content: Any) -> tuple[str, list[str]]:
@@ -39,7 +36,7 @@ def select_state_dict(content: Any) -> tuple[str, list[str]]:
         prefix += f"{preferred}."
 
 
-def flatten(content: Any, key: str = "") -> dict[str, Leaf]:
+def flatten(content: Any, key: str = "") -> dict[str, Tensor]:
     """Return all tensors in nested mappings and pickled modules by their dotted names, which begin with `key`."""
     if isinstance(content, tuple | list) and not key:
         content = _by_index(content)
@@ -51,7 +48,7 @@ def _by_index(items: Sequence[Any]) -> dict[str, Any]:
     return {str(index): item for index, item in enumerate(items) if not _is_leaf(item)}
 
 
-def _walk(content: Any, name: str, parents: tuple[int, ...]) -> Iterator[tuple[str, Leaf]]:
+def _walk(content: Any, name: str, parents: tuple[int, ...]) -> Iterator[tuple[str, Tensor]]:
     if _is_leaf(content):
         if name:
             yield name, content
@@ -63,13 +60,12 @@ def _walk(content: Any, name: str, parents: tuple[int, ...]) -> Iterator[tuple[s
 def _children(content: Any) -> dict[str, Any]:
     """Return the named entries of a mapping or a pickled module, without training state."""
     if _is_module(content):
-        return _module_children(content.state)
-    entries = content.entries if isinstance(content, Placeholder) else content
-    if not isinstance(entries, dict):
+        return _module_children(vars(content))
+    if not isinstance(content, dict):
         return {}
     return {
         key: value
-        for key, value in entries.items()
+        for key, value in content.items()
         if isinstance(key, str) and (_is_leaf(value) or not TRAINING_STATE_KEY.search(key))
     }
 
@@ -78,17 +74,13 @@ def _module_children(attributes: Mapping[str, Any]) -> dict[str, Any]:
     """Return what `nn.Module.state_dict` would visit, given the module's attributes."""
     children = {**attributes["_parameters"], **attributes["_buffers"], **attributes["_modules"]}
     non_persistent = attributes.get("_non_persistent_buffers_set", ())
-    if isinstance(non_persistent, Placeholder):  # pickle protocol 2 writes a set as the call set([...])
-        non_persistent = non_persistent.args[0] if non_persistent.args else ()
     return {name: child for name, child in children.items() if name not in non_persistent}
 
 
 def _is_module(content: Any) -> bool:
-    """Return True for an `nn.Module` that was pickled whole, by `torch.save(model)`."""
-    return isinstance(content, Placeholder) and isinstance(content.state, dict) and "_modules" in content.state
+    """Return True for the stand-in of an `nn.Module` that was pickled whole, by `torch.save(model)`."""
+    return isinstance(content, dict) and hasattr(content, "_modules")
 
 
 def _is_leaf(content: Any) -> bool:
-    if isinstance(content, Placeholder):
-        return content.global_name.startswith("torch._utils._rebuild")
-    return isinstance(content, PickledTensor)
+    return isinstance(content, Tensor)

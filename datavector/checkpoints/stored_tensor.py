@@ -45,14 +45,12 @@ class StoredTensor:
     Attributes:
         dtype: a key of DTYPES.
         offset: position of the first element, in bytes from the start of the file.
-        strides: in elements, as in torch; None if the tensor is contiguous.
     """
 
     path: Path
     dtype: str
     shape: tuple[int, ...]
     offset: int
-    strides: tuple[int, ...] | None = None
 
     @property
     def is_float(self) -> bool:
@@ -79,12 +77,6 @@ class StoredTensor:
         values[:] = stored
 
     def _read_into(self, values: NDArray[Any], start: int) -> None:
-        if self.strides is not None:  # such as channels_last
-            byte_strides = [stride * values.itemsize for stride in self.strides]
-            mapped_file = np.memmap(self.path, mode="r")
-            view: NDArray[Any] = np.ndarray(self.shape, values.dtype, mapped_file, self.offset, byte_strides)
-            values[:] = view.flat[start : start + len(values)]
-            return
         descriptor = os.open(self.path, os.O_RDONLY)
         try:
             is_complete = read_at(descriptor, values.view(np.uint8).data, self.offset + start * values.itemsize)

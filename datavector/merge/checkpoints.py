@@ -1,8 +1,8 @@
 """Merge checkpoints that were fine-tuned from one pretrained checkpoint, outside of any federation.
 
 The pretrained checkpoint is the *base*. A model's *task vector* is its difference from the base, computed while the
-files are read. Inputs are read in slices, and safetensors output is written in slices, so models may be larger than
-memory. Only PyTorch output needs torch.
+files are read. Safetensors files are read and written in slices, so such models may be larger than memory. Only
+PyTorch files need torch.
 
 The same functions also accept the files of a federation: the folder of a base model (with `base.json`), and data
 vectors.

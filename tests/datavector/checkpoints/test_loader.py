@@ -7,6 +7,7 @@ import json
 import pickle
 import struct
 import tarfile
+import zipfile
 from pathlib import Path
 
 import numpy as np
@@ -21,7 +22,6 @@ from datavector.errors import ArtifactError
 
 SAVE_OPTIONS = {
     "zip": {},
-    "zip, protocol 4": {"pickle_protocol": 4},
     "stream": {"_use_new_zipfile_serialization": False},
 }
 in_every_format = pytest.mark.parametrize("options", SAVE_OPTIONS.values(), ids=SAVE_OPTIONS)
@@ -69,7 +69,9 @@ def test_every_dtype_and_memory_layout_loads_unchanged(tmp_path, options):
         assert buffer.tolist() == state[name].flatten()[9:26].tolist()
 
 
-def test_legacy_tar_checkpoint_loads_like_torch_load(tmp_path):
+def save_as_tar(file):
+    """Write the format that torch.save had until 2017."""
+
     class Pickler(pickle.Pickler):
         def persistent_id(self, value):
             return "7" if isinstance(value, torch.Tensor) else None
@@ -85,14 +87,55 @@ def test_legacy_tar_checkpoint_loads_like_torch_load(tmp_path):
         "tensors": pickled(1, (7, 5, None)) + struct.pack("<i4x5q", 2, 2, 3, 3, 1, 1),
         "pickle": content.getvalue(),
     }
-    with tarfile.open(tmp_path / "w.pth", "w", format=tarfile.PAX_FORMAT) as archive:
+    with tarfile.open(file, "w", format=tarfile.PAX_FORMAT) as archive:
         for name, member in members.items():
             header = tarfile.TarInfo(name)
             header.size = len(member)
             archive.addfile(header, io.BytesIO(member))
-    expected = torch.load(tmp_path / "w.pth", weights_only=False)
-    assert expected["weight"].tolist() == [[1, 2, 3], [4, 5, 6]]
-    assert_loads(tmp_path / "w.pth", expected)
+
+
+def save_with_protocol_4(file):
+    torch.save({"weight": torch.arange(1.0, 7.0).reshape(2, 3)}, file, pickle_protocol=4)
+
+
+def save_module_as_before_1_6(file):
+    module = nn.Linear(3, 2, bias=False)
+    module.weight.data = torch.arange(1.0, 7.0).reshape(2, 3)
+    torch.save(module, file, **SAVE_OPTIONS["stream"])
+
+
+@pytest.mark.parametrize("save", [save_as_tar, save_with_protocol_4, save_module_as_before_1_6])
+def test_format_that_torch_cannot_load_safely_loads_after_the_remedy(tmp_path, save):
+    file = tmp_path / "w.pth"
+    save(file)
+    with pytest.raises(ArtifactError) as error:
+        load_checkpoint(file)
+    assert str(file) in error.value.message
+    assert "torch.load(FILE, weights_only=False)" in error.value.remedy
+
+    content = torch.load(file, weights_only=False)
+    torch.save(content.state_dict() if isinstance(content, nn.Module) else content, file)
+    assert_loads(file, {"weight": torch.arange(1.0, 7.0).reshape(2, 3)})
+
+
+def test_checkpoint_that_was_zipped_again_loads_unchanged(tmp_path):
+    torch.save(STATE, tmp_path / "w.pth")
+    with (
+        zipfile.ZipFile(tmp_path / "w.pth") as source,
+        zipfile.ZipFile(tmp_path / "zipped.pth", "w", zipfile.ZIP_DEFLATED) as target,
+    ):
+        for name in source.namelist():
+            target.writestr(name, source.read(name))
+    assert_loads(tmp_path / "zipped.pth", STATE)
+
+
+@in_every_format
+def test_only_tied_weights_compare_equal(tmp_path, options):
+    weight = torch.ones(2, 2)
+    state = {"weight": weight, "tied": weight.detach(), "copy": weight.clone(), "transposed": weight.T}
+    torch.save(state, tmp_path / "w.pth", **options)
+    tensors = load_checkpoint(tmp_path / "w.pth").tensors
+    assert [name for name, tensor in tensors.items() if tensor == tensors["weight"]] == ["weight", "tied"]
 
 
 @in_every_format
@@ -104,6 +147,7 @@ def test_training_state_and_pickled_objects_beside_the_weights_are_skipped(tmp_p
         "config": cyclic,
         "history": collections.defaultdict(list, loss=collections.deque([np.float64(0.5)])),
         "class_counts": np.arange(3),
+        "losses": {Path("a.png"): 0.5},
         "best": torch.tensor(0.9),
         "optimizer": {"state": {"conv.weight": {"exp_avg": torch.ones(2)}}},
         "state_dict": STATE,
@@ -111,10 +155,13 @@ def test_training_state_and_pickled_objects_beside_the_weights_are_skipped(tmp_p
     torch.save(checkpoint, tmp_path / "last.ckpt", **options)
     assert_loads(tmp_path / "last.ckpt", STATE)
     assert load_checkpoint(tmp_path / "last.ckpt").notes == ()
+    with pytest.raises(pickle.UnpicklingError):  # the caller's own torch.load is left without stand-ins
+        torch.load(tmp_path / "last.ckpt", weights_only=True)
 
 
 @in_every_format
-def test_loading_never_executes_code(tmp_path, options):
+def test_loading_never_executes_code(tmp_path, options, monkeypatch):
+    monkeypatch.setenv("TORCH_FORCE_NO_WEIGHTS_ONLY_LOAD", "1")
     marker = tmp_path / "marker"
     torch.save({"state_dict": STATE, "callback": CreatesFile(marker)}, tmp_path / "w.pth", **options)
     assert_loads(tmp_path / "w.pth", STATE)
@@ -129,11 +176,10 @@ def test_loading_never_executes_code(tmp_path, options):
     assert marker.exists()
 
 
-@in_every_format
-def test_pickled_module_loads_as_its_state_dict(tmp_path, options):
+def test_pickled_module_loads_as_its_state_dict(tmp_path):
     network = nn.Sequential(collections.OrderedDict(model=nn.Conv2d(1, 2, 3, bias=False), norm=nn.BatchNorm2d(2)))
     network.register_buffer("cache", torch.ones(2), persistent=False)
-    torch.save({"model": network}, tmp_path / "w.pt", **options)
+    torch.save({"model": network}, tmp_path / "w.pt")
     assert_loads(tmp_path / "w.pt", network.state_dict())
 
 

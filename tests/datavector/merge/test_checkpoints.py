@@ -301,17 +301,21 @@ def test_invalid_output_path_or_model_list_raises_usage_error(files):
             merge_checkpoints(base, tuned, output)
 
 
-def test_only_pytorch_output_needs_torch(files):
+def test_only_pytorch_files_need_torch(files):
     (files / "folder").mkdir()
     shutil.copy(files / "m1.safetensors", files / "folder" / "model.safetensors")
     torch.save(make_state_dict(2), files / "m2.pth")
     program = "import sys; sys.modules['torch'] = None; from datavector.commands.main import main; main()"
-    arguments = [sys.executable, "-c", program, "merge", "--base", "base.safetensors", "folder", "m2.pth", "-o"]
+    command = [sys.executable, "-c", program, "merge", "--base", "base.safetensors", "folder"]
     options = {"cwd": files, "env": {**os.environ, "PYTHONPATH": str(Path(__file__).parents[3])}}
-    assert subprocess.run([*arguments, "out.safetensors"], check=False, **options).returncode == 0
-    refused = subprocess.run([*arguments, "out.pth"], capture_output=True, text=True, check=False, **options)
-    assert refused.returncode == 2
-    assert "'.[merge,torch]'" in refused.stderr
+    assert subprocess.run([*command, "m2.safetensors", "-o", "out.safetensors"], check=False, **options).returncode == 0
+    for model, output, culprit in [("m2.safetensors", "out.pth", "out.pth"), ("m2.pth", "new.safetensors", "m2.pth")]:
+        refused = subprocess.run(
+            [*command, model, "-o", output], capture_output=True, text=True, check=False, **options
+        )
+        assert refused.returncode == 2
+        assert f"{culprit} needs torch" in refused.stderr
+        assert "'.[merge,torch]'" in refused.stderr
 
 
 def run_merge_command(*arguments):
