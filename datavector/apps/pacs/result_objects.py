@@ -346,7 +346,6 @@ def make_page(study: Dataset, pixels: NDArray[np.uint8], model: str) -> Dataset:
         study,
         np.ascontiguousarray(pixels),
         photometric_interpretation="RGB",
-        bits_allocated=8,
         coordinate_system="PATIENT",
         **common_attributes(model, series=9002),
         patient_orientation=("L", "P"),  # highdicom requires one; it is cleared below
