@@ -17,7 +17,10 @@ from devcluster.ports import free_port
 from tests.harness.forking import start
 from tests.integration.processes import ENVIRONMENT, ROOT, Aggregator, Process, policy_file
 
-POLICY = {"trigger": {"minHospitals": 2, "quietPeriodSeconds": 0}}
+POLICY = {
+    "trigger": {"minHospitals": 2, "quietPeriodSeconds": 0},
+    "retentionDays": 3650,  # or a recording would lose its withdrawn vectors and revoked versions after 30 days
+}
 EPOCHS = {"east": 8}  # enough to stop east during training; the others train for 4
 EVALUATOR = "evaluator"  # the hospital that only evaluates
 AIR_GAPPED = ("island", "valley")
