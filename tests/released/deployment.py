@@ -3,6 +3,7 @@
 import json
 import re
 import sqlite3
+from collections.abc import Iterable
 from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from pathlib import Path
@@ -12,6 +13,7 @@ from aggregator.embedded.registry import REGISTRY_FILE
 from aggregator.store.files import Store
 from datavector.apps.pacs.settings import ArchiveSettings
 from datavector.config import write_toml
+from datavector.release.lineage import read_description, thresholds
 from devcluster.pages import page
 from devcluster.ports import free_port
 from tests.harness.forking import start
@@ -23,6 +25,8 @@ POLICY = {
 }
 EPOCHS = {"east": 8}  # enough to stop east during training; the others train for 4
 EVALUATOR = "evaluator"  # the hospital that only evaluates
+REJOINED = "harbour"  # has withdrawn, rejoined and uploaded again
+WITHOUT_IDS = "hill"  # has class folders, and no manifest
 AIR_GAPPED = ("island", "valley")
 NO_AGGREGATOR = "localhost:1"  # for commands that contact nobody
 
@@ -96,7 +100,7 @@ class Deployment:
         """Start a command with a hospital's settings."""
         config = self.folder / name / "agent.toml"
         config.parent.mkdir(exist_ok=True)
-        settings = {
+        settings: dict[str, Any] = {
             "hospital": name,
             "aggregator": address,
             "state": config.parent / "state",
@@ -108,6 +112,10 @@ class Deployment:
             settings["training"] = {"enabled": False}
         if self.medium(name).is_dir():
             settings["offline_dir"] = self.medium(name)
+        if (recorded := config.with_name("settings.json")).exists():
+            for setting, value in json.loads(recorded.read_text()).items():
+                section, _, key = setting.partition(".")
+                settings[section][key] = value
         write_toml(config, settings)
         return self.start(*command, "--config", config, log=f"{name}-{command[0]}")
 
@@ -121,8 +129,15 @@ class Deployment:
 
     def look_up(self, name: str, patient: str) -> dict[str, Any]:
         """Return what a hospital's `patient show` says."""
-        output = self.run_hospital(name, NO_AGGREGATOR, "patient", "show", patient, "--json").succeed()
-        return json.loads(output.splitlines()[-1])
+        return self.look_up_all(name, [patient])[patient]
+
+    def look_up_all(self, name: str, patients: Iterable[str]) -> dict[str, dict[str, Any]]:
+        """Return the answer for each ID, with paths relative to `folder`."""
+        output = self.run_hospital(name, NO_AGGREGATOR, "patient", "show", "\n".join(patients), "--json").succeed()
+        return {answer["id"]: answer for answer in json_lines(output.replace(f"{self.folder}/", ""))}
+
+    def read_json(self, path: str) -> Any:
+        return json.loads((self.folder / path).read_text())
 
     def predict(self, *model: str) -> list[dict[str, Any]]:
         """Return the results for an image of each class, and then for a foreign one if the recording has that."""
@@ -167,6 +182,11 @@ class Deployment:
 def json_lines(text: str) -> list[dict[str, Any]]:
     """Parse the lines of JSON in a command's output, or in a file."""
     return [json.loads(line) for line in text.splitlines() if line.startswith("{")]
+
+
+def thresholds_of(release: Path) -> list[dict[str, float]]:
+    """Return each class's thresholds."""
+    return [*thresholds(read_description(release)).values()]
 
 
 def stored_resources(deployment: Deployment) -> list[dict[str, Any]]:

@@ -2,12 +2,13 @@
 
 North and south have a finished model. West has withdrawn, east was stopped during training, and centre has not started.
 Since 9c8c35c, a further hospital has only evaluated that model. Since d4256ac, south has personalised it.
-README.md says what the variants and the additions have besides.
+README.md says what a886d71, the variants and the additions have besides.
 
     base/, base.yaml       the base model, and its resource
     data/                  synthetic images
     site/store/, backup/   the aggregator's store, and its backup if the release has that command
     HOSPITAL/state/        an agent's state folder
+    HOSPITAL/settings.json the settings that it has changed; since a886d71
     HOSPITAL/medium/       an air-gapped hospital's offline bundles
     release/, ca.crt       south's download, and the CA that signed it
     predictions.jsonl      the release's own predictions
@@ -15,11 +16,19 @@ README.md says what the variants and the additions have besides.
     erasures.json          the erasures, as `patient show` printed them, by hospital and patient
     pacs/, results.jsonl   a DICOM listener's folder, and what `datavector results` printed
     simulation/            the output of `simulate`, with only the merged model; since 6ade160
+
+Since a886d71:
+
+    patient-show.json         what `patient show` printed, by hospital and ID, for every ID that an export has had
+    roles.json                the patients who have objected or are erased, by hospital and role, with their first IDs
+    pseudonyms.json           south's new ID for each former one
+    members-thresholds.json   the served model's thresholds before the evaluator's results
 """
 
 import hashlib
 import shutil
 import tarfile
+from functools import partial
 from pathlib import Path
 
 from cryptography.hazmat.primitives.asymmetric import ec
@@ -28,18 +37,21 @@ from datavector.pki.authority import init_authority, issue_aggregator, issue_hos
 from datavector.pki.certificate import write_key
 from datavector.status.overview import record_heartbeat
 from datavector.utils.fs import sha256_file
-from tests.released.deployment import AIR_GAPPED, EVALUATOR
+from tests.conftest import build_shared
+from tests.released.deployment import AIR_GAPPED, EVALUATOR, REJOINED, WITHOUT_IDS
 
 RECORDINGS = Path(__file__).with_name("recordings")
 RECORDED = sorted(path.name.removesuffix(".tar.xz") for path in RECORDINGS.glob("*.tar.xz"))
 _LINES = [line for line in RECORDINGS.with_name("commits.txt").read_text().splitlines() if not line.startswith("#")]
 COMMITS = [line[:7] for line in _LINES]  # the oldest first
 STARRED = [line[:7] for line in _LINES if " * " in line]
-HOSPITALS = ("north", "south", "west", "east", "centre", "guest", EVALUATOR, *AIR_GAPPED)
+HOSPITALS = ("north", "south", "west", "east", "centre", "guest", EVALUATOR, *AIR_GAPPED, REJOINED, WITHOUT_IDS)
+MEMBERS = (REJOINED, WITHOUT_IDS, "north", "south")  # of the served model, since a886d71
 SIMULATION = (
-    "simulate", "data/north", "data/south", "--base", "base", "--set", "training.epochs=1", "--generations", "0",
+    "simulate", "data/east", "data/centre", "--base", "base", "--set", "training.epochs=1", "--generations", "0",
     "--output", "simulation",
 )  # fmt: skip
+DELETED_LIST = "deleted.txt"  # in an addition: the paths of the recording that are gone
 PERSONALISING_AGENT = ("agent", "--once", "--set", "personalised_model=true")
 PERSONALISED_MODEL = ("--signer", "south/state/personalised/signer.crt", "south/state/personalised/current")
 
@@ -47,6 +59,9 @@ PERSONALISED_MODEL = ("--signer", "south/state/personalised/signer.crt", "south/
 def recorded_since(commit: str) -> list[str]:
     """Return the names of the recordings of this commit, and of all later ones."""
     return [name for name in RECORDED if name[:7] in COMMITS[COMMITS.index(commit) :]]
+
+
+RETIRED = [name for name in RECORDED if name not in recorded_since("a886d71")]  # nothing trains for their base models
 
 
 def unpack(name: str, folder: Path) -> None:
@@ -67,10 +82,26 @@ def unpack(name: str, folder: Path) -> None:
             trusted.write((folder / "ca.crt").read_text())
 
 
-def extract(name: str, folder: Path) -> None:
-    """Extract a recording, or an addition over its recording."""
+def archive_contents(name: str) -> Path:
+    """Return a folder with an archive's files. Do not modify it: all tests share it."""
+    return build_shared(f"recording-{name.replace('/', '-')}", partial(_extract_archive, name))
+
+
+def _extract_archive(name: str, folder: Path) -> None:
     with tarfile.open(RECORDINGS / f"{name}.tar.xz") as archive:
         archive.extractall(folder, filter="tar")
+
+
+def extract(name: str, folder: Path) -> None:
+    """Extract a recording, or an addition over its recording."""
+    if name in RECORDED:
+        shutil.copytree(archive_contents(name), folder, symlinks=True, dirs_exist_ok=True)
+    else:
+        _extract_archive(name, folder)  # which can replace links
+    if (deleted := folder / DELETED_LIST).exists():
+        for path in deleted.read_text().splitlines():  # a folder comes after its files
+            (Path.rmdir if (folder / path).is_dir() else Path.unlink)(folder / path)
+        deleted.unlink()
     record_heartbeat(folder / "site/store")  # or the aggregator would pause, as after an outage
 
 

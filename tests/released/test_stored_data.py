@@ -1,6 +1,6 @@
 """Data that a released version has stored opens completely with the current code, and stays usable."""
 
-import tarfile
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -19,16 +19,35 @@ from datavector.artifacts.reference_images import load_reference
 from datavector.utils.fs import sha256_file
 from tests.integration.processes import ROOT, until
 from tests.released.deployment import EVALUATOR, Deployment, stored_resources
-from tests.released.recording import COMMITS, RECORDED, RECORDINGS, SIMULATION, STARRED, recorded_since
+from tests.released.recording import (
+    COMMITS,
+    RECORDED,
+    RECORDINGS,
+    RETIRED,
+    SIMULATION,
+    STARRED,
+    archive_contents,
+    recorded_since,
+)
 
 KINDS_BY_NAME = {kind.kind_name: kind for kind in KINDS}
 ESSENTIAL_FIELDS = (("spec", "hospital"), ("spec", "consent"), ("spec", "artifact"), ("status", "phase"))
 WITH_BACKUP = recorded_since("02d2591")
 WITH_SIMULATION = [name for name in recorded_since("6ade160") if name in COMMITS]  # no variant has one
 WITH_EVALUATOR = recorded_since("9c8c35c")
-GOING_ON = [*STARRED, "d6fc5a7-multilabel", "fd211c7-cases", "7a039ed-multilabel"]  # each costs three trainings
+# Each costs three trainings. A consortium whose base model is not retired goes on in test_study.py.
+GOING_ON = [*(name for name in STARRED if name in RETIRED), "d6fc5a7-multilabel", "fd211c7-cases", "7a039ed-multilabel"]
 # One of each base format, except the first, whose releases hospitals are not asked to evaluate.
-EVALUATED_LATER = ["0d774f8", "0f5697a-guest", "d6fc5a7-multilabel", "fd211c7-cases", "889db01", "f1e9f8d", "7a039ed"]
+EVALUATED_LATER = [
+    "0d774f8",
+    "0f5697a-guest",
+    "d6fc5a7-multilabel",
+    "fd211c7-cases",
+    "889db01",
+    "f1e9f8d",
+    "7a039ed",
+    "a886d71",
+]
 
 
 def test_every_released_commit_has_a_recording():
@@ -37,15 +56,17 @@ def test_every_released_commit_has_a_recording():
 
 @pytest.mark.parametrize("path", sorted(RECORDINGS.rglob("*.tar.xz")), ids=lambda path: path.name)
 def test_archive_holds_no_private_key(path: Path):
-    with tarfile.open(path) as archive:
-        files = (member for member in archive if member.isfile())
-        assert [file.name for file in files if b"PRIVATE KEY" in archive.extractfile(file).read()] == []
+    folder = archive_contents(str(path.relative_to(RECORDINGS)).removesuffix(".tar.xz"))
+    files = [file for file in folder.rglob("*") if file.is_file()]
+    assert files
+    assert [file for file in files if b"PRIVATE KEY" in file.read_bytes()] == []
 
 
-def test_upgraded_aggregator_lists_every_resource_and_serves_the_same_model(recorded: Deployment):
+def test_upgraded_aggregator_lists_every_resource_and_serves_the_same_model(recorded: Deployment, recording_name: str):
     names = {resource["metadata"]["name"] for resource in stored_resources(recorded)}
     aggregator = recorded.start_aggregator()
-    until(lambda: "base upgrade" in aggregator.status().waiting_for, "the status", process=aggregator.process)
+    if recording_name in RETIRED:
+        until(lambda: "base upgrade" in aggregator.status().waiting_for, "the status", process=aggregator.process)
     status = recorded.start("status", "--store", aggregator.store.root, log="status").succeed()
     assert [name for name in (*names, "Withdrawn") if name not in status] == []
     fetch = ("release", "fetch", "--output", "again", "--unsigned")  # the recorded CA has signed it, not the fresh one
@@ -54,7 +75,7 @@ def test_upgraded_aggregator_lists_every_resource_and_serves_the_same_model(reco
     after, before = (sha256_file(recorded.folder / name / "1/model.onnx") for name in ("again", "release"))
     assert after == before
     assert aggregator.process.terminate() == 0
-    assert aggregator.versions().keys() <= names, "nothing is merged for a retired base model"
+    assert aggregator.versions().keys() <= names, "an upgrade merges nothing"
 
 
 def test_upgraded_agent_trains_nothing_and_its_withdrawal_leaves_nothing(recorded: Deployment, recording_name: str):
@@ -72,7 +93,7 @@ def test_upgraded_agent_trains_nothing_and_its_withdrawal_leaves_nothing(recorde
     reports_before = reports()
     vectors = states["north"].ledger.vectors()
     outputs = {name: recorded.run_hospital(name, aggregator.address, "agent", "--once").succeed() for name in states}
-    assert "base upgrade" in outputs["north"]
+    assert ("base upgrade" in outputs["north"]) == (recording_name in RETIRED)
     assert "epoch" not in outputs["north"]
     assert states["north"].ledger.vectors() == vectors != []
     assert not [*states["north"].root.rglob("*.local.safetensors")]
@@ -89,16 +110,18 @@ def test_upgraded_agent_trains_nothing_and_its_withdrawal_leaves_nothing(recorde
 
 
 @pytest.mark.parametrize("recording_name", EVALUATED_LATER)
-def test_hospital_can_still_evaluate_the_served_release(recorded: Deployment):
+def test_hospital_can_still_evaluate_the_served_release(recorded: Deployment, recording_name: str):
     aggregator = recorded.start_aggregator()
     served = newest_served(aggregator.versions().values())
     evaluators = aggregator.store.evaluators(served.name)
-    assert "results for " in recorded.run_hospital("centre", aggregator.address, "agent", "--once").succeed()
+    flags = () if recording_name in RETIRED else ("--set=training.enabled=false",)
+    assert "results for " in recorded.run_hospital("centre", aggregator.address, "agent", "--once", *flags).succeed()
     aggregator.wait_for_evaluation(served.name, *evaluators, "centre")
     card = aggregator.store.release(served.name) / "MODEL_CARD.md"
     until(lambda: "centre" in card.read_text(), "the model card", process=aggregator.process)
 
 
+@pytest.mark.parametrize("recording_name", RETIRED)
 def test_base_model_gets_a_successor_with_the_same_backbone_and_inputs(recorded: Deployment):
     old = BaseModelFolder.load(recorded.base)
     recorded.upgrade_base()
@@ -142,17 +165,18 @@ def test_backup_restores_vectors_withdrawals_and_models(recorded: Deployment):
 
 
 @pytest.mark.parametrize("recording_name", WITH_SIMULATION)
-def test_simulation_folder_stays_unchanged_and_its_release_predicts(recorded: Deployment):
+def test_simulation_folder_stays_unchanged_and_its_release_predicts(recorded: Deployment, recording_name: str):
     folder = recorded.folder / "simulation"
 
     def files() -> dict[Path, str]:
         return {path: sha256_file(path) for path in folder.rglob("*") if path.is_file()}
 
-    before = files()
-    refused = recorded.start(*SIMULATION, "--rows", "merged", log="simulate")
-    assert refused.wait() != 0
-    assert "base upgrade" in refused.output
-    assert files() == before
+    if recording_name in RETIRED:
+        before = files()
+        refused = recorded.start(*SIMULATION, "--rows", "merged", log="simulate")
+        assert refused.wait() != 0
+        assert "base upgrade" in refused.output
+        assert files() == before
     assert "classified" in {result["status"] for result in recorded.predict("--unsigned", "simulation/release")}
 
 
@@ -167,10 +191,14 @@ def test_operator_decodes_resources_written_by_released_version(recorded: Deploy
 
 def pruned_by_crd(content: dict[str, Any]) -> dict[str, Any]:
     """Return a resource without the fields that the current CRDs lack, as Kubernetes prunes them."""
-    plural = KINDS_BY_NAME[content["kind"]].plural
-    definition = yaml.safe_load((ROOT / f"charts/crds/templates/{plural}.yaml").read_text())
-    schema = definition["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["properties"]
+    schema = crd_schema(KINDS_BY_NAME[content["kind"]].plural)
     return {**content, **{part: pruned(content[part], schema[part]) for part in ("spec", "status") if part in content}}
+
+
+@cache
+def crd_schema(plural: str) -> dict[str, Any]:
+    definition = yaml.safe_load((ROOT / f"charts/crds/templates/{plural}.yaml").read_text())
+    return definition["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["properties"]
 
 
 def pruned(value: Any, schema: dict[str, Any]) -> Any:
