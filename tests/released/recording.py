@@ -28,9 +28,12 @@ Since a886d71:
 import hashlib
 import shutil
 import tarfile
+from collections.abc import Iterable
 from functools import partial
 from pathlib import Path
+from typing import Any
 
+import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from datavector.pki.authority import init_authority, issue_aggregator, issue_hospital, issue_releases
@@ -62,6 +65,11 @@ def recorded_since(commit: str) -> list[str]:
 
 
 RETIRED = [name for name in RECORDED if name not in recorded_since("a886d71")]  # nothing trains for their base models
+
+
+def training_again(names: Iterable[str]) -> list[Any]:
+    """Return the parameters of a test that trains. It is slow for all recordings but the newest commit's."""
+    return [pytest.param(name, marks=() if name.startswith(COMMITS[-1]) else pytest.mark.slow) for name in names]
 
 
 def unpack(name: str, folder: Path) -> None:

@@ -97,6 +97,7 @@ def test_erased_patients_are_excluded_whatever_the_next_export_says(recorded: De
         assert sum(bool(exclusion.images) for exclusion in exclusions) == len(patients)
 
 
+@pytest.mark.slow
 def test_consortium_moves_to_its_successor_while_every_request_succeeds(recorded: Deployment):
     """The numbers are those of the steps in docs/upgrading.md."""
     aggregator = recorded.start_aggregator()
@@ -158,6 +159,15 @@ def test_consortium_moves_to_its_successor_while_every_request_succeeds(recorded
             assert [record["is_complete"] for record in recorded.look_up(hospital, patient)["erasures"]] == [True]
 
 
+def test_former_guest_is_listed_by_the_served_version_and_keeps_its_ledger(recorded: Deployment):
+    aggregator = recorded.start_aggregator()
+    served = newest_served(aggregator.versions().values())
+    assert "guest" in {upload.hospital for upload in served.spec.former_uploads}
+    ledger = json_lines(recorded.run_hospital("guest", aggregator.address, "agent", "ledger", "--json").succeed())
+    assert [entry["what"] for entry in ledger] == ["guarantee", "visit", "visit"]
+
+
+@pytest.mark.slow
 def test_former_guest_fetches_and_withdraws_but_uploads_nothing_until_it_rejoins(recorded: Deployment):
     recorded.upgrade_base()
     aggregator = recorded.start_aggregator()

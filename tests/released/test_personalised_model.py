@@ -8,6 +8,7 @@ from tests.released.recording import PERSONALISED_MODEL, PERSONALISING_AGENT
 BEFORE_ODDS_FACTORS = "d4256ac"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("recording_name", [BEFORE_ODDS_FACTORS])
 def test_upgrade_makes_one_fit_due(recorded: Deployment):
     address = recorded.start_aggregator().address

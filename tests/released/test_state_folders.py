@@ -17,6 +17,7 @@ BEFORE_PIXEL_DIGESTS = "9c8c35c"
 SAME_PATH = "--set=data.path=/proc/self/cwd/data/{}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("recording_name", [BEFORE_PIXEL_DIGESTS])
 def test_move_keeps_the_test_split(recorded: Deployment):
     aggregator = recorded.start_aggregator()

@@ -28,6 +28,7 @@ from tests.released.recording import (
     STARRED,
     archive_contents,
     recorded_since,
+    training_again,
 )
 
 KINDS_BY_NAME = {kind.kind_name: kind for kind in KINDS}
@@ -121,7 +122,16 @@ def test_hospital_can_still_evaluate_the_served_release(recorded: Deployment, re
     until(lambda: "centre" in card.read_text(), "the model card", process=aggregator.process)
 
 
-@pytest.mark.parametrize("recording_name", RETIRED)
+@pytest.mark.parametrize("name", RECORDED)
+def test_base_model_opens_with_its_weights_and_reference_set(name: str):
+    folder = archive_contents(name) / "base"
+    base = BaseModelFolder.load(folder)
+    with base.open() as weights:
+        assert {np.isfinite(weights.read(tensor)).all() for tensor in base.layout.by_name} == {True}
+    assert (load_reference(base) is not None) == (folder / "reference.npz").exists()
+
+
+@pytest.mark.parametrize("recording_name", training_again(RETIRED))
 def test_base_model_gets_a_successor_with_the_same_backbone_and_inputs(recorded: Deployment):
     old = BaseModelFolder.load(recorded.base)
     recorded.upgrade_base()
@@ -138,7 +148,7 @@ def test_base_model_gets_a_successor_with_the_same_backbone_and_inputs(recorded:
             assert [name for name in backbone if not np.array_equal(before.read(name), after.read(name))] == []
 
 
-@pytest.mark.parametrize("recording_name", GOING_ON)
+@pytest.mark.parametrize("recording_name", training_again(GOING_ON))
 def test_upgraded_consortium_goes_on_to_a_model_of_the_successor(recorded: Deployment):
     """East was stopped while it trained the old base model."""
     members = ("east", "north", "south")

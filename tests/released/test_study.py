@@ -15,7 +15,7 @@ from aggregator.store.scheduled_withdrawals import read_scheduled
 from datavector.release.lineage import read_description
 from tests.integration.processes import Aggregator, until
 from tests.released.deployment import EVALUATOR, REJOINED, WITHOUT_IDS, Deployment, thresholds_of
-from tests.released.recording import MEMBERS, PERSONALISING_AGENT, archive_contents, extract
+from tests.released.recording import MEMBERS, PERSONALISING_AGENT, archive_contents, extract, training_again
 
 STUDY = "a886d71"
 IN_STUDY = pytest.mark.parametrize("recording_name", [STUDY])
@@ -182,7 +182,7 @@ def test_open_erasures_keep_their_state_and_deadline(recorded: Deployment, sourc
     assert aggregator.versions()[served].status.phase is Phase.READY
 
 
-@IN_STUDY
+@pytest.mark.parametrize("recording_name", training_again([STUDY]))
 def test_study_goes_on_to_a_model_that_completes_the_open_erasures(recorded: Deployment):
     """East, which was stopped during its first training, joins meanwhile."""
     extract(f"additions/{STUDY}", recorded.folder)
