@@ -7,32 +7,15 @@ from typing import Annotated
 import typer
 
 from datavector.commands.groups import START_PANEL, DeviceOption, OutputOption, app
-from datavector.commands.table_options import EncodingOption, IgnoreColumnOption, IgnoreSheetOption, table_options
 from datavector.errors import DataVectorError
-from datavector.utils.choices import STORED_PIXEL_TYPES, PixelTypeChoice
 from datavector.utils.paths import glob
 
 
 @app.command(rich_help_panel=START_PANEL)
 def demo(
     output: OutputOption = Path("demo-out"),
-    data: Annotated[
-        Path | None, typer.Option(help="Folder with a manifest.csv of your own images. Default: synthetic images.")
-    ] = None,
-    split_column: Annotated[
-        str, typer.Option("--hospital-column", help="Column that names the hospital of an image.")
-    ] = "hospital",
-    reference_value: Annotated[
-        str, typer.Option(help="Value of that column for the aggregator's images. Default: rows without a value.")
-    ] = "",
-    encoding: EncodingOption = None,
-    ignore_column: IgnoreColumnOption = None,
-    ignore_sheet: IgnoreSheetOption = None,
-    pixel_type: Annotated[
-        PixelTypeChoice, typer.Option(help="Kind of pixel values. Raw ones are windowed to percentiles 1 and 99.")
-    ] = "rgb",
-    hospitals: Annotated[int, typer.Option(min=2, max=26, help="Maximum number of hospitals.")] = 4,
-    images: Annotated[int, typer.Option(min=8, help="Maximum number of training images per hospital.")] = 100,
+    hospitals: Annotated[int, typer.Option(min=2, max=26, help="Number of hospitals.")] = 4,
+    images: Annotated[int, typer.Option(min=8, help="Number of training images per hospital.")] = 100,
     epochs: Annotated[int, typer.Option(min=1, help="Epochs of each hospital's trainings.")] = 3,
     seed: Annotated[int, typer.Option(min=0, help="Seed of the images and of training.")] = 0,
     architecture: Annotated[
@@ -51,10 +34,6 @@ def demo(
 
     options = DemoOptions(
         output=output,
-        data=data,
-        split_column=split_column,
-        reference_value=reference_value,
-        values=STORED_PIXEL_TYPES[pixel_type],
         hospitals=hospitals,
         images=images,
         epochs=epochs,
@@ -64,15 +43,14 @@ def demo(
         method=method,
         withdrawal=withdrawal,
         device=device or "auto",
-        table=table_options(encoding, ignore_column, ignore_sheet),
     )
-    user_images = validate(options)
+    validate(options)
     start_fork_server()
     from datavector.apps.demo.story import run_demo  # torch takes seconds to import
 
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # like Ctrl-C, it then stops all child processes
     try:
-        run_demo(options, user_images)
+        run_demo(options)
     except DataVectorError, OSError:
         if any(glob(output, "*")):
             typer.echo(f"The demo does not resume: remove {output} before you run it again.", err=True)

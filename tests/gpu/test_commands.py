@@ -14,6 +14,7 @@ from tests.integration.conftest import draw_images
 from tests.integration.processes import Process
 
 TINY = ("--architecture", ARCHITECTURE, "--weights", "random", "--size", "42")
+DEMO = ("demo", *TINY[:4], "--hospitals", "2", "--images", "24", "--epochs", "1")
 SUMMARY = re.compile(r"products on the GPU: (.*); on the CPU: (.*)")
 
 
@@ -22,12 +23,6 @@ def images(tmp_path_factory):
     def make(folder):
         for seed, name in enumerate(("north", "south", "test", "aggregator")):
             draw_images(folder / name, seed=seed, images=16 if seed < 2 else 12)
-        rows = ["file,label,split,hospital"]
-        for file in sorted(folder.glob("*/*/*.png")):
-            owner, label, _ = file.relative_to(folder).parts
-            hospital = owner if owner in ("north", "south") else ""
-            rows.append(f"{file.relative_to(folder)},{label},{'test' if owner == 'test' else 'train'},{hospital}")
-        (folder / "manifest.csv").write_text("\n".join(rows), encoding="utf-8")
 
     return build_once("gpu-images", tmp_path_factory, make)
 
@@ -86,12 +81,8 @@ def test_base_create_fits_the_head_on_gpu(run, hardware, images, tmp_path):
     assert BaseModelFolder.load(tmp_path / "base").reference_summary
 
 
-def demo(images):
-    return ("demo", "--data", images, *TINY[:4], "--images", "24", "--epochs", "1")
-
-
-def test_demo_on_gpu_produces_release(run, hardware, images, tmp_path):
-    output = run(hardware.name, *demo(images), DATAVECTOR_AGENT_TRAINING__PRECISION=hardware.precision)
+def test_demo_on_gpu_produces_release(run, hardware, tmp_path):
+    output = run(hardware.name, *DEMO, DATAVECTOR_AGENT_TRAINING__PRECISION=hardware.precision)
     assert gpu_dtypes(output)
     assert gpu_dtypes((tmp_path / "demo-out/sites/north.log").read_text()) == {str(hardware.dtype), "torch.float32"}
     assert (tmp_path / "demo-out/release/1/model.onnx").is_file()
@@ -102,7 +93,7 @@ def test_demo_on_gpu_produces_release(run, hardware, images, tmp_path):
 def test_device_cpu_option_keeps_all_computation_off_gpu(run, command, images, tmp_path):
     arguments = {
         "simulate": simulate(images, "--rows", "alone", "--device", "cpu"),
-        "demo": (*demo(images), "--device", "cpu"),
+        "demo": (*DEMO, "--device", "cpu"),
     }
     logs = run("T4", *arguments[command])
     logs += "".join(log.read_text() for log in tmp_path.glob("demo-out/sites/*.log"))

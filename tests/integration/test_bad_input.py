@@ -347,11 +347,6 @@ CASES: dict[str, BadInput] = {
     "a demo into a folder with files": BadInput(
         2, ("is not empty",), lambda ws: ["demo", "--output", write_file(ws, "file", "mine").parent]
     ),
-    "a demo without a manifest": BadInput(
-        2,
-        ("manifest.csv does not exist",),
-        lambda ws: ["demo", "--output", ws.folder / "out", "--data", ws.folder],
-    ),
 }
 
 

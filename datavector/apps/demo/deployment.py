@@ -94,7 +94,7 @@ class LocalDeployment:
         """Return the file of the vector that a hospital has trained from the base model."""
         path = self.state_folder(hospital) / "vector.safetensors"
         if not is_file(path):
-            remedy = f"give it more images of each class, or a larger --images; see {self.log(hospital)}"
+            remedy = f"give a larger --images; see {self.log(hospital)}"
             raise DataError(f"{hospital} has too few images to train", remedy=remedy)
         return path
 

@@ -5,11 +5,12 @@ from collections.abc import Sequence
 from contextlib import redirect_stdout
 
 from aggregator.embedded.start_kit import policy_document
+from datavector.apps.demo.images.lesions import LABELS
 from datavector.apps.demo.options import DemoOptions
 from datavector.apps.demo.sources import DemoImages
 from datavector.apps.demo.steps import print_detail
 from datavector.artifacts.base_model import BaseModelFolder
-from datavector.backbones.dinov2 import CPU_INPUT_PIXELS, DINOV2_CONFIGS
+from datavector.backbones.dinov2 import DINOV2_CONFIGS
 from datavector.backbones.efficientnet_lite import EFFICIENTNET_LITE0
 from datavector.backbones.factory import DEFAULT
 from datavector.base_creation.create_and_warm_start import create_and_warm_start
@@ -17,41 +18,39 @@ from datavector.base_creation.pretrained import find_weights
 from datavector.data.index.manifest import write_manifest
 from datavector.errors import BaseModelError
 
-SYNTHETIC_INPUT_PIXELS = 56  # DINOv2 then sees 16 patches instead of 256
-PURPOSE = "A demonstration on one machine, not for use with patients."
+DINOV2_INPUT_PIXELS = 56  # DINOv2 then sees 16 patches instead of 256
+ABOUT = {
+    "purpose": "A demonstration on one machine, not for use with patients. All images are synthetic.",
+    "critical": "melanoma",
+    "site": "synthetic, like those of the hospitals",
+}
 
 
 def create_base_model(options: DemoOptions, images: DemoImages) -> BaseModelFolder:
-    """Create the base model from a pretrained network, and from the aggregator's images, if any."""
+    """Create the base model from a pretrained network, and from the aggregator's images."""
     folder = options.output
     folder.mkdir(parents=True, exist_ok=True)
-    (folder / "classes.txt").write_text("".join(f"{label}\n" for label in images.classes), encoding="utf-8")
-    manifest = None
-    if images.reference:
-        manifest = folder / "site.csv"
-        write_manifest(manifest, images.reference, folder=folder)
+    (folder / "classes.txt").write_text("".join(f"{label}\n" for label in LABELS), encoding="utf-8")
+    manifest = folder / "site.csv"
+    write_manifest(manifest, images.reference, folder=folder)
 
     architecture = options.architecture or _default_architecture()
-    is_synthetic = options.data is None
-    dinov2_size = SYNTHETIC_INPUT_PIXELS if is_synthetic else CPU_INPUT_PIXELS
     with (folder / "base.log").open("w", encoding="utf-8") as log, redirect_stdout(log):
         base = create_and_warm_start(
             folder / "base",
             architecture=architecture,
             weights=options.weights,
-            size=dinov2_size if architecture in DINOV2_CONFIGS else None,
+            size=DINOV2_INPUT_PIXELS if architecture in DINOV2_CONFIGS else None,
             classes=folder / "classes.txt",
             images=manifest,
             epochs=options.epochs,
             noise=options.noise,
             seed=options.seed,
             device=options.device,
-            values=options.values,
-            percentiles=(1, 99) if options.values == "measured" else None,
-            mirror="both" if is_synthetic else "none",  # a flipped lesion keeps its class; the user's images may not
+            mirror="both",  # a flipped lesion keeps its class
         )
-    head = "with a head from the aggregator's images" if images.reference else "with a random head"
-    print_detail(f"Base model: pretrained {architecture} at {base.input.size} pixels, {head}")
+    network = f"pretrained {architecture} at {base.input.size} pixels"
+    print_detail(f"Base model: {network}, with a head from the aggregator's images")
     return base
 
 
@@ -68,11 +67,4 @@ def _default_architecture() -> str:
 
 def merge_policy(options: DemoOptions, base: BaseModelFolder, hospitals: Sequence[str]) -> dict[str, object]:
     """Return the aggregator's MergePolicy."""
-    about = {"purpose": PURPOSE}
-    if options.data is None:
-        about = {
-            "purpose": f"{PURPOSE} All images are synthetic.",
-            "critical": "melanoma",
-            "site": "synthetic, like those of the hospitals",
-        }
-    return policy_document("demo", base.name, hospitals, about=about, method={"name": options.method})
+    return policy_document("demo", base.name, hospitals, about=ABOUT, method={"name": options.method})

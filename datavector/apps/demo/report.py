@@ -38,10 +38,9 @@ def compare_models(
         own_models: each hospital's weights file.
         merged_models: weights files by their name in the table. The last one is the released model.
     """
-    models = [(RowKind.ALONE, alone_name(hospital), weights) for hospital, weights in own_models.items()]
+    models = [(RowKind.BASE, BASE, base.path / BASE_WEIGHTS_FILE)]
+    models += [(RowKind.ALONE, alone_name(hospital), weights) for hospital, weights in own_models.items()]
     models += [(RowKind.MERGED, name, weights) for name, weights in merged_models.items()]
-    if images.reference:  # without them, the base model's head is random
-        models.insert(0, (RowKind.BASE, BASE, base.path / BASE_WEIGHTS_FILE))
     partition = Partition(base.classes, images.hospitals, images.reference, images.test)
     settings = load_agent_settings(None, {"training.seed": options.seed, "training.device": options.device})
     with (

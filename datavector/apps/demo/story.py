@@ -23,6 +23,7 @@ from aggregator.store.inbox import View
 from datavector.api.release import Release
 from datavector.apps.demo import preparation, report
 from datavector.apps.demo.deployment import LocalDeployment, wait_for_update
+from datavector.apps.demo.images.lesions import LABELS
 from datavector.apps.demo.options import DemoOptions
 from datavector.apps.demo.sources import DemoImages, generate_images
 from datavector.apps.demo.steps import Step, Steps, print_detail, print_text, spinner
@@ -47,19 +48,15 @@ ABOUT_SYNTHETIC_IMAGES = {  # a hospital's about.toml
 }
 
 
-def run_demo(options: DemoOptions, user_images: DemoImages | None) -> None:
-    """Run the demo, and leave a release, its export, report.json and report.png in the output folder.
-
-    Args:
-        user_images: the images of `--data`. None generates synthetic ones.
-    """
+def run_demo(options: DemoOptions) -> None:
+    """Run the demo, and leave a release, its export, report.json and report.png in the output folder."""
     output = options.output
     steps = Steps(skipped=() if options.withdrawal else [Step.WITHDRAWAL])
     device = choose_device(options.device)
-    _print_introduction(options, user_images, device)
+    _print_introduction(options, device)
 
-    with steps.run(Step.IMAGES, "Dividing the images" if user_images else "Generating images"):
-        images = user_images or _generate_images(options)
+    with steps.run(Step.IMAGES, "Generating images"):
+        images = _generate_images(options)
         _print_division(images)
     hospitals = list(images.hospitals)
     deployment = LocalDeployment(output / "sites", output / "certs")
@@ -129,13 +126,11 @@ class Consortium:
         settings: dict[str, object] = {"training": {"seed": options.seed, "device": options.device}}
         if options.noise is not None:
             settings["privacy"] = {"min_noise": options.noise}
-        about = ABOUT_SYNTHETIC_IMAGES if options.data is None else {}
         for hospital in hospitals:
             manifest = self.deployment.folder / hospital / "manifest.csv"
             write_manifest(manifest, images.hospitals[hospital], folder=options.output)
-            self.deployment.write_agent(hospital, manifest.name, settings, about)
-            if options.data is None:
-                self.deployment.fix_noise(hospital, options.seed)
+            self.deployment.write_agent(hospital, manifest.name, settings, ABOUT_SYNTHETIC_IMAGES)
+            self.deployment.fix_noise(hospital, options.seed)
         self._connect(hospitals)
         for hospital in hospitals:
             megabytes = self.deployment.vector(hospital).stat().st_size / 1e6
@@ -208,13 +203,11 @@ def _generate_images(options: DemoOptions) -> DemoImages:
         )
 
 
-def _print_introduction(options: DemoOptions, user_images: DemoImages | None, device: torch.device) -> None:
-    num_hospitals = len(user_images.hospitals) if user_images else options.hospitals
-    print_text(f"DataVector demo: {num_hospitals} hospitals and 1 aggregator, as local processes with mutual TLS.")
+def _print_introduction(options: DemoOptions, device: torch.device) -> None:
+    print_text(f"DataVector demo: {options.hospitals} hospitals and 1 aggregator, as local processes with mutual TLS.")
     if device.type != "cpu":
         print_text(f"The hospitals train on the {list_gpus(device)[0]}.")
-    if user_images is None:
-        print_text("The images are synthetic skin lesions, divided so that no hospital sees all classes.")
+    print_text("The images are synthetic skin lesions, divided so that no hospital sees all classes.")
 
 
 def _print_division(images: DemoImages) -> None:
@@ -222,14 +215,12 @@ def _print_division(images: DemoImages) -> None:
     parts["aggregator"] = list(images.reference)
     parts["test set"] = list(images.test)
     name_width = max(map(len, parts))
-    print_detail(Classes(images.classes).describe())
+    print_detail(Classes(LABELS).describe())
     for name, records in parts.items():
         labels = sorted({record.label for record in records})
-        has_all_classes = len(labels) == len(images.classes)
+        has_all_classes = len(labels) == len(LABELS)
         classes = f"all {len(labels)} classes" if has_all_classes else format_list(labels)
         print_detail(f"{name:<{name_width}}  {len(records):>4} images   {classes}")
-    for note in images.notes:
-        print_detail(note)
 
 
 def _print_predictions(release: Release, test: Sequence[ImageRecord], critical: str) -> None:

@@ -9,9 +9,7 @@ from tests.datavector.data.index.test_spreadsheet import write_xlsx
 ROWS = [["file", "label", "consent"], ["gone.png", "bösartig", "yes"]]
 
 
-@pytest.mark.parametrize(
-    "command", ["check", "simulate --hospitals 2", "demo --data", "base create --output base --images"]
-)
+@pytest.mark.parametrize("command", ["check", "simulate --hospitals 2", "base create --output base --images"])
 def test_each_option_resolves_its_error(tmp_path, monkeypatch, command):
     def run(*arguments):
         result = CliRunner().invoke(command_line(), [*command.split(), *arguments])
