@@ -16,11 +16,11 @@ from pathlib import Path
 
 from bench.common.cli import create_parser
 from bench.recorded import FEDAVG_OPTIONS, SHARED_MODELS, add_models, alone_models, is_recorded, recipe_folder_name
-from datavector.apps.simulation.options import RowKind
 from datavector.artifacts.training_recipe import DEFAULT_RECIPE
 from datavector.data.predictions_csv import PREDICTIONS_FILE
 from datavector.utils.console import print_line
 from datavector.utils.cpu_memory import available_cores
+from datavector_trials.simulation.options import RowKind
 
 FLIPS = {"knee": "horizontal", "skin": "both"}  # by the first word of a data set's name
 ROWS = [kind.value for kind in RowKind if kind is not RowKind.BASE]

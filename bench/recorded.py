@@ -20,15 +20,6 @@ from pathlib import Path
 import numpy as np
 
 from bench.common.cli import create_parser
-from datavector.apps.simulation.experiment import FED3R, PLAIN_SUM, POOLED_TRAINING, alone_name, merged_name
-from datavector.apps.simulation.federation import Federation
-from datavector.apps.simulation.inputs.workspace import INPUTS_FILE
-from datavector.apps.simulation.options import FedAvgOptions, PolicyOptions, RowKind
-from datavector.apps.simulation.report.chart import draw_chart
-from datavector.apps.simulation.report.cross_site import PERSONALISED, CrossSite, ModelLogits
-from datavector.apps.simulation.report.results import Row, SimulationResult
-from datavector.apps.simulation.report.verdict import with_verdict
-from datavector.apps.simulation.report.within_hospitals import StratifiedSamples
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.artifacts.vector_noise import default_min_noise
@@ -36,6 +27,15 @@ from datavector.backbones.dinov2 import DINOV2_CONFIGS
 from datavector.data.predictions_csv import PREDICTIONS_FILE, write_predictions
 from datavector.evaluation.patient_ids import PatientIds
 from datavector.labels import LABEL_SEPARATOR, Labels
+from datavector_trials.simulation.experiment import FED3R, PLAIN_SUM, POOLED_TRAINING, alone_name, merged_name
+from datavector_trials.simulation.federation import Federation
+from datavector_trials.simulation.inputs.workspace import INPUTS_FILE
+from datavector_trials.simulation.options import FedAvgOptions, PolicyOptions, RowKind
+from datavector_trials.simulation.report.chart import draw_chart
+from datavector_trials.simulation.report.cross_site import PERSONALISED, CrossSite, ModelLogits
+from datavector_trials.simulation.report.results import Row, SimulationResult
+from datavector_trials.simulation.report.verdict import with_verdict
+from datavector_trials.simulation.report.within_hospitals import StratifiedSamples
 
 RESULTS = Path(__file__).with_name("results")
 FEDAVG_OPTIONS = FedAvgOptions(rounds=10, learning_rate=2.5e-5)

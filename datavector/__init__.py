@@ -52,26 +52,26 @@ _LAZY_EXPORTS = {
     "Estimate": ("datavector.evaluation.roc", ""),
     "MergeResult": ("datavector.merge.checkpoints", "merge"),
     "Release": ("datavector.api.release", ""),
-    "Row": ("datavector.apps.simulation.report.results", "simulate"),
-    "SimulationResult": ("datavector.apps.simulation.report.results", "simulate"),
+    "Row": ("datavector_trials.simulation.report.results", "simulate"),
+    "SimulationResult": ("datavector_trials.simulation.report.results", "simulate"),
     "apply_vector": ("datavector.api.vectors", "merge"),
     "compute_vector": ("datavector.api.vectors", "merge"),
     "export_release": ("datavector.inference.standalone_onnx", ""),
     "load_release": ("datavector.api.release", ""),
     "merge_checkpoints": ("datavector.merge.checkpoints", "merge"),
     "merge_vectors": ("datavector.api.vectors", "merge"),
-    "simulate": ("datavector.apps.simulation.api", "simulate"),
+    "simulate": ("datavector_trials.simulation.api", "simulate"),
 }
 
 if TYPE_CHECKING:
     from datavector.api.release import Release, load_release
     from datavector.api.vectors import apply_vector, compute_vector, merge_vectors
-    from datavector.apps.simulation.api import simulate
-    from datavector.apps.simulation.report.results import Row, SimulationResult
     from datavector.evaluation.roc import Estimate
     from datavector.inference.result_types import ClassificationResult
     from datavector.inference.standalone_onnx import export_release
     from datavector.merge.checkpoints import MergeResult, merge_checkpoints
+    from datavector_trials.simulation.api import simulate
+    from datavector_trials.simulation.report.results import Row, SimulationResult
 
     __version__: str
 else:  # hidden from type checkers, which would otherwise accept any misspelled name

@@ -5,11 +5,11 @@ import json
 from pathlib import Path
 
 from bench.common.cli import create_parser
-from datavector.apps.simulation.federation import Federation
-from datavector.apps.simulation.inputs.partition import Sources, read_partition
-from datavector.apps.simulation.inputs.workspace import INPUTS_FILE, load_federation
-from datavector.apps.simulation.options import PolicyOptions, load_agent_settings
 from datavector.artifacts.base_model import BaseModelFolder
+from datavector_trials.simulation.federation import Federation
+from datavector_trials.simulation.inputs.partition import Sources, read_partition
+from datavector_trials.simulation.inputs.workspace import INPUTS_FILE, load_federation
+from datavector_trials.simulation.options import PolicyOptions, load_agent_settings
 
 
 def create_simulation_parser(docstring: str | None) -> argparse.ArgumentParser:

@@ -19,15 +19,15 @@ from PIL import Image
 
 from bench.common.cli import create_parser
 from bench.common.tables import print_table
-from datavector.apps.demo.images import lesions
-from datavector.apps.demo.images.synthetic import DEFAULT_SIZE_PIXELS as SIZE
-from datavector.apps.demo.images.synthetic import HOSPITALS, hospital_look
 from datavector.data.io.resize import to_graph_input, to_network_input
 from datavector.inference.heatmap import compute_heatmap
 from datavector.inference.predict import Model
 from datavector.release.graph.load import load_graph
 from datavector.release.graph.onnx_session import Runtime
 from datavector.release.graph.subgraph import split_at_pixels
+from datavector_trials.demo.images import lesions
+from datavector_trials.demo.images.synthetic import DEFAULT_SIZE_PIXELS as SIZE
+from datavector_trials.demo.images.synthetic import HOSPITALS, hospital_look
 
 RADIUS = 0.38  # of a lesion, as a share of half the image
 OFFSET = 0.27  # of its centre, as a share of the image

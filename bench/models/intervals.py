@@ -17,13 +17,13 @@ import numpy as np
 from bench.common.cli import create_parser
 from bench.common.tables import print_table
 from bench.recorded import Recording
-from datavector.apps.simulation.report.within_hospitals import StratifiedSamples
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.evaluation.bootstrap import AUROC_WITHIN, count_pairs
 from datavector.evaluation.patient_counts import MIN_CLASS_PATIENTS, evaluate_logits, softmax
 from datavector.evaluation.roc import stratified_auroc
 from datavector.evaluation.score_noise import ScoreNoise
 from datavector.release.pooled_results import stratify_scores
+from datavector_trials.simulation.report.within_hospitals import StratifiedSamples
 
 Outcome = tuple[str, Sequence[float], float]  # a figure's name, its estimate, and the truth
 

@@ -22,14 +22,14 @@ from bench.common.cli import create_parser
 from bench.common.tables import print_table
 from bench.models.personalised_tables import Comparison
 from bench.safeguards.ood_margin import sample_images
-from datavector.apps.simulation.report.personalised import with_pooled_thresholds
-from datavector.apps.simulation.report.within_hospitals import StratifiedSamples
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.data import DecodedImages, ImageDataset, ManifestOptions
 from datavector.evaluation.patient_counts import MIN_CLASS_PATIENTS
 from datavector.personalisation.fitting import OwnModel, PersonalisedModel, fit_personalised_model
 from datavector.release.graph.ensemble import Ensemble, Output
+from datavector_trials.simulation.report.personalised import with_pooled_thresholds
+from datavector_trials.simulation.report.within_hospitals import StratifiedSamples
 
 FOREIGN_IMAGES = 100  # of each data set
 

@@ -11,10 +11,6 @@ from functools import cached_property
 import numpy as np
 
 from bench.common.tables import print_table
-from datavector.apps.simulation.report.cross_site import logits_at_home
-from datavector.apps.simulation.report.personalised import pool_thresholds
-from datavector.apps.simulation.report.results import format_difference, format_estimate
-from datavector.apps.simulation.report.within_hospitals import StratifiedSamples
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.evaluation.bootstrap import AUROC_WITHIN, Bootstrap
 from datavector.evaluation.decisions import DecisionCounts, decide
@@ -30,6 +26,10 @@ from datavector.personalisation.cross_validation import (
 )
 from datavector.personalisation.overview import Overview, predictions_of
 from datavector.personalisation.thresholds import Origin
+from datavector_trials.simulation.report.cross_site import logits_at_home
+from datavector_trials.simulation.report.personalised import pool_thresholds
+from datavector_trials.simulation.report.results import format_difference, format_estimate
+from datavector_trials.simulation.report.within_hospitals import StratifiedSamples
 
 MODELS = ("Own", "Release", "Personalised")
 

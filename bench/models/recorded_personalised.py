@@ -17,12 +17,12 @@ from bench.common.cli import create_parser
 from bench.common.simulation import open_simulation
 from bench.models.personalised_tables import Comparison
 from bench.recorded import Recording, add_logits, own_model_name
-from datavector.apps.simulation.experiment import merged_name
-from datavector.apps.simulation.report.personalised import with_pooled_thresholds
-from datavector.apps.simulation.report.results import format_difference
 from datavector.evaluation.bootstrap import AUROC_WITHIN
 from datavector.labels import Classes
 from datavector.personalisation.choice import HeldOut, find_trained_classes
+from datavector_trials.simulation.experiment import merged_name
+from datavector_trials.simulation.report.personalised import with_pooled_thresholds
+from datavector_trials.simulation.report.results import format_difference
 
 FINAL_MODEL = merged_name(1)
 

@@ -29,14 +29,14 @@ from bench.common.simulation import create_simulation_parser, open_simulation
 from bench.common.tables import print_table
 from bench.privacy.gradient_attack import DAMPINGS, Change, GradientAttack, Part, Scores
 from bench.privacy.membership import Array, Candidates, estimate
-from datavector.apps.simulation.experiment import Experiment
-from datavector.apps.simulation.federation import Federation
-from datavector.apps.simulation.inputs.deal import by_patient, patient_id
-from datavector.apps.simulation.inputs.hospital import concatenate
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.vector import open_vector
 from datavector.data import DecodedImages, ImageDataset, ImageRecord
 from datavector.utils.fs import write_json
+from datavector_trials.simulation.experiment import Experiment
+from datavector_trials.simulation.federation import Federation
+from datavector_trials.simulation.inputs.deal import by_patient, patient_id
+from datavector_trials.simulation.inputs.hospital import concatenate
 
 DISCLOSURES = ("vector", "no-noise", "both-vectors", "top-ups", "first-release", "release")
 MEMBERS = 150  # images, at most

@@ -23,7 +23,6 @@ from bench.common.cli import create_parser
 from bench.common.tables import print_table
 from bench.privacy.membership import Array, stratified_auroc
 from bench.recorded import Recording
-from datavector.apps.simulation.experiment import merged_name
 from datavector.evaluation.classification import CONFIDENCE_BINS
 from datavector.evaluation.patient_counts import (
     MIN_CLASS_PATIENTS,
@@ -43,6 +42,7 @@ from datavector.evaluation.roc import (
 )
 from datavector.evaluation.score_noise import NOISE_SHARE, ScoreNoise
 from datavector.labels import Labels
+from datavector_trials.simulation.experiment import merged_name
 
 DRAWS = 100
 COST_TITLES = ("AUROC error", "Its interval, %", "Specificity's, %", "Sensitivity, %", "Specificity, %")

@@ -6,11 +6,11 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from datavector.apps.simulation.inputs.deal import patient_id
 from datavector.data import DecodedImages
 from datavector.evaluation.bootstrap import auroc
 from datavector.evaluation.roc import Estimate
 from datavector.labels import Labels
+from datavector_trials.simulation.inputs.deal import patient_id
 
 RESAMPLES = 300
 FALSE_POSITIVE_RATE = 0.01

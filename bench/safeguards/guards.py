@@ -14,13 +14,13 @@ import numpy as np
 from bench.common.simulation import create_simulation_parser, open_simulation
 from bench.common.tables import print_table
 from bench.safeguards.merges import stored_vectors
-from datavector.apps.simulation.federation import Federation
 from datavector.artifacts.safetensors_io import FloatArray, write_tensors
 from datavector.artifacts.vector import open_vector
 from datavector.artifacts.vector_noise import noise_scales
 from datavector.merge import MergeInput
 from datavector.merge.outliers import VectorMeasures, find_outliers, measure_vectors
 from datavector.merge.vector_set import cosine_matrix
+from datavector_trials.simulation.federation import Federation
 
 Forgery = Callable[[FloatArray, FloatArray, float], FloatArray]
 """Maps a vector's tensor, standard normal values of its shape, and the scale of its noise to the forged tensor."""

@@ -16,10 +16,10 @@ from aggregator.pipeline.release_head import write_release_weights
 from bench.common.simulation import create_simulation_parser, open_simulation
 from bench.common.tables import print_table
 from bench.safeguards.merges import start_model, stored_vectors
-from datavector.apps.simulation.federation import Federation
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.vector import write_vector
 from datavector.merge import MergeInput, merge_vector_files, method_names
+from datavector_trials.simulation.federation import Federation
 
 
 def main() -> None:

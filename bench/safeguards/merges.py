@@ -2,9 +2,9 @@
 
 from pathlib import Path
 
-from datavector.apps.simulation.federation import Federation
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.merge import MergeInput, merge_vector_files
+from datavector_trials.simulation.federation import Federation
 
 
 def stored_vectors(federation: Federation, generation: int) -> dict[str, Path]:

@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 from bench.common.cli import create_parser
 from bench.common.tables import print_table
 from bench.recorded import Recording
-from datavector.apps.simulation.experiment import merged_name
+from datavector_trials.simulation.experiment import merged_name
 
 RULES = Path(__file__).parents[2] / "charts/agent/rules.yaml"
 BASELINE_SIZE = 1000

@@ -18,12 +18,12 @@ from bench.common.cli import create_parser
 from bench.common.tables import print_table
 from bench.recorded import Recording
 from bench.safeguards.screening import format_rate
-from datavector.apps.simulation.experiment import merged_name
 from datavector.evaluation.contradictions import find_contradicted_classes
 from datavector.evaluation.patient_counts import MIN_CLASS_PATIENTS, EvaluationResults, evaluate_logits
 from datavector.evaluation.roc import ScoreHistograms, count_at_or_above, operating_points
 from datavector.evaluation.score_noise import ScoreNoise
 from datavector.release.pooled_results import pool_scores
+from datavector_trials.simulation.experiment import merged_name
 
 HARMFUL_SHIFT = 0.05
 

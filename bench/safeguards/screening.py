@@ -23,7 +23,6 @@ from aggregator.pipeline.swapped_labels import SwapTest
 from bench.common.simulation import create_simulation_parser, open_simulation
 from bench.common.tables import print_table
 from bench.safeguards.merges import merged_weights
-from datavector.apps.simulation.federation import Federation
 from datavector.artifacts.base_model import BASE_WEIGHTS_FILE
 from datavector.artifacts.reference_images import ReferenceImages
 from datavector.artifacts.safetensors_io import FloatArray
@@ -34,6 +33,7 @@ from datavector.head.adaptation import adapt_head
 from datavector.head.linear import LinearHead
 from datavector.head.shared import fit_shared_head
 from datavector.merge import MergeInput, merge_vector_files
+from datavector_trials.simulation.federation import Federation
 
 REFERENCE_IMAGES = (40, 100, 200)
 COLUMNS = ("Honest quarantined", "Commonest pair caught", "Judged pairs caught", "Honest merge suspected")

@@ -22,13 +22,13 @@ from PIL import Image
 from agent.state_folder import StateFolder
 from bench.common.cli import create_parser
 from bench.common.tables import print_table
-from datavector.apps.simulation.api import simulate
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.backbones.dinov2 import DINOV2_CONFIGS, Dinov2Config
 from datavector.commands.main import command_line
 from datavector.data import ImageDataset, ManifestOptions
 from datavector.training.settings import TrainSettings
 from datavector.training.train import train
+from datavector_trials.simulation.api import simulate
 
 ARCHITECTURE = "dinov2_narrow"
 SHAPE = Dinov2Config(width=8, blocks=2, heads=1)

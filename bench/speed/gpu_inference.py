@@ -17,8 +17,6 @@ from PIL import Image
 
 from bench.speed.serving import file_request, running_server
 from datavector import simulate
-from datavector.apps.demo.images.lesions import LABELS
-from datavector.apps.demo.images.synthetic import ImageGroup, equal_shares, generate_groups
 from datavector.data import decode_files
 from datavector.inference.predict import Model
 from datavector.release import PIXELS
@@ -27,6 +25,8 @@ from datavector.release.graph.onnx_session import CPU, GPU_PROVIDERS
 from datavector.release.graph.subgraph import split_at_pixels
 from datavector.utils.console import print_line
 from datavector.utils.cpu_memory import available_cores
+from datavector_trials.demo.images.lesions import LABELS
+from datavector_trials.demo.images.synthetic import ImageGroup, equal_shares, generate_groups
 
 SIZE = 224
 FILE_SIZES = (224, 1024)  # of the JPEG files, in pixels

@@ -20,10 +20,10 @@ from aggregator.store.files import Store
 from bench.common.resources import Usage, measure_command
 from bench.common.simulation import create_simulation_parser, open_simulation
 from bench.common.tables import print_table
-from datavector.apps.simulation.federation import Federation
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.safetensors_io import FloatArray, write_tensors
 from datavector.artifacts.vector import open_vector
+from datavector_trials.simulation.federation import Federation
 
 NOISE = 0.01  # relative to each tensor's standard deviation; it only makes the files differ
 
@@ -60,7 +60,7 @@ def measure(federation: Federation, folder: Path, count: int) -> Usage:
             usages.append(measure_command([sys.executable, "-m", "aggregator.job", str(store.root), version]))
         return build_version(store, version)  # only reads the report
 
-    with patch("datavector.apps.simulation.federation.build_version", build_in_process_of_its_own):
+    with patch("datavector_trials.simulation.federation.build_version", build_in_process_of_its_own):
         version, notes = replace(federation, folder=folder, hospitals=hospitals).merge(vectors)
     if len(version.hospitals) != count:
         sys.exit(f"not all {count} vectors were merged: {'; '.join(notes)}")

@@ -18,8 +18,8 @@ import typer
 
 # --help lists the commands, and their headings, in the order of these imports.
 # isort: off
-from datavector.commands import demo as demo
-from datavector.commands import simulate as simulate
+from datavector_trials.commands import demo as demo
+from datavector_trials.commands import simulate as simulate
 from datavector.commands import certs as certs
 from datavector.commands import inference as inference
 from datavector.commands import models as models

@@ -8,10 +8,10 @@ import logging
 import sys
 import time
 
-from datavector.apps.demo.steps import print_text
 from datavector.commands.main import exit_on_error
 from datavector.errors import DataVectorError, Interrupted
 from datavector.utils.fs import locked
+from datavector_trials.demo.steps import print_text
 from devcluster import setup_commands
 from devcluster.choice import demo_choice
 from devcluster.cluster_demo import guide, reuse, workspace

@@ -3,9 +3,9 @@
 import time
 from contextlib import closing
 
-from datavector.apps.demo.steps import print_text, spinner
 from datavector.base_creation.pretrained import find_weights
 from datavector.errors import BaseModelError, DataVectorError
+from datavector_trials.demo.steps import print_text, spinner
 from devcluster.cluster_demo import workspace
 from devcluster.pages import CommandFailed, Terminal, page, section
 from devcluster.ports import free_port

@@ -6,9 +6,9 @@ import sys
 import time
 from contextlib import closing, suppress
 
-from datavector.apps.demo.steps import print_text
 from datavector.errors import DataVectorError
 from datavector.utils.fs import atomic_write
+from datavector_trials.demo.steps import print_text
 from devcluster.cluster_demo import workspace
 from devcluster.images import BYTECODE, container_mounts
 from devcluster.local.control_plane import POLL_SECONDS, ControlPlaneFailed

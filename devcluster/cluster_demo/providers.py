@@ -5,8 +5,8 @@ import tempfile
 from pathlib import Path
 from typing import Protocol
 
-from datavector.apps.demo.steps import print_text
 from datavector.errors import DataVectorError
+from datavector_trials.demo.steps import print_text
 from devcluster.choice import ClusterChoice
 from devcluster.cluster_demo import node_owner, workspace
 from devcluster.images import build_for_node, build_with_docker, load_into_node

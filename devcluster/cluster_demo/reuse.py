@@ -2,8 +2,8 @@
 
 import os
 
-from datavector.apps.demo.steps import print_text
 from datavector.utils.fs import sha256_file
+from datavector_trials.demo.steps import print_text
 from devcluster.choice import demo_choice
 from devcluster.cluster_demo import workspace
 from devcluster.setup_commands import progress, succeeds

@@ -4,9 +4,9 @@ import os
 import shlex
 import shutil
 
-from datavector.apps.demo.images.lesions import LABELS
-from datavector.apps.demo.images.synthetic import ImageGroup, equal_shares, generate_groups
-from datavector.apps.demo.steps import print_text
+from datavector_trials.demo.images.lesions import LABELS
+from datavector_trials.demo.images.synthetic import ImageGroup, equal_shares, generate_groups
+from datavector_trials.demo.steps import print_text
 from devcluster import ROOT
 
 FOLDER = ROOT / "demo-cluster-out"

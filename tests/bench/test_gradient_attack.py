@@ -8,11 +8,11 @@ import torch
 from bench.privacy.attacks import PROGRESS, combinations, difference_from_base
 from bench.privacy.gradient_attack import GradientAttack, Part
 from bench.privacy.membership import Candidates
-from datavector.apps.simulation.inputs.hospital import concatenate
 from datavector.base_creation.create_base import create_base
 from datavector.data import DecodedImages, ImageRecord
 from datavector.training.settings import TrainSettings
 from datavector.training.train import train
+from datavector_trials.simulation.inputs.hospital import concatenate
 from tests.datavector.training.dinov2 import ARCHITECTURE, register_tiny_dinov2
 
 CLASSES = ("a", "b")

@@ -9,14 +9,14 @@ import pytest
 from bench import accuracy, record, recorded
 from bench.models import personalised, recorded_personalised
 from datavector import simulate
-from datavector.apps.simulation.experiment import FED3R, merged_name
-from datavector.apps.simulation.options import RowKind
-from datavector.apps.simulation.report.cross_site import PERSONALISED, ModelLogits, Question
-from datavector.apps.simulation.report.within_hospitals import StratifiedSamples
 from datavector.backbones.dinov2 import DINOV2_CONFIGS
 from datavector.data.predictions_csv import PREDICTIONS_FILE
 from datavector.evaluation.bootstrap import AUROC_WITHIN
 from datavector.evaluation.patient_counts import softmax
+from datavector_trials.simulation.experiment import FED3R, merged_name
+from datavector_trials.simulation.options import RowKind
+from datavector_trials.simulation.report.cross_site import PERSONALISED, ModelLogits, Question
+from datavector_trials.simulation.report.within_hospitals import StratifiedSamples
 from tests.datavector.training.dinov2 import ARCHITECTURE, TINY_SHAPE
 from tests.files.lesions import synthesise
 from tests.harness.forking import popen

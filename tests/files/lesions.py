@@ -2,9 +2,9 @@
 
 from pathlib import Path
 
-from datavector.apps.demo.images.synthetic import DEFAULT_SIZE_PIXELS, ImageGroup, generate_groups, hospital_look
 from datavector.errors import UsageError
 from datavector.utils.console import ProgressCallback
+from datavector_trials.demo.images.synthetic import DEFAULT_SIZE_PIXELS, ImageGroup, generate_groups, hospital_look
 
 
 def synthesise(

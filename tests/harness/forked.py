@@ -10,8 +10,8 @@ from collections.abc import Sequence
 from typing import Any
 from unittest.mock import patch
 
-from datavector.apps.demo import processes
 from datavector.backbones.dinov2 import DINOV2_CONFIGS
+from datavector_trials.demo import processes
 from tests.datavector.training.dinov2 import ARCHITECTURE, TINY_SHAPE
 from tests.harness import forking
 

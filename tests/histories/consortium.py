@@ -38,14 +38,14 @@ from aggregator.store.backup import restore, save
 from aggregator.store.files import Store
 from aggregator.store.restore_hold import mark_hospitals
 from aggregator.store.scheduled_withdrawals import read_scheduled
-from datavector.apps.simulation.consortium import VirtualConsortium
-from datavector.apps.simulation.virtual_agent import LocalClient, Work
-from datavector.apps.simulation.virtual_aggregator import VirtualAggregator
 from datavector.release import MODEL_FILE
 from datavector.utils.clock import DAY
 from datavector.utils.fs import SHARED_MEMORY_DIR
 from datavector.wire.poll_reply import version_of
 from datavector.wire.v1.exchange_pb2 import FetchRequest
+from datavector_trials.simulation.consortium import VirtualConsortium
+from datavector_trials.simulation.virtual_agent import LocalClient, Work
+from datavector_trials.simulation.virtual_aggregator import VirtualAggregator
 from tests.aggregator.registries.backends import Backend, SqliteBackend
 from tests.aggregator.store.scripted_aggregator import skip_slow_parts
 from tests.histories.hospital import (

@@ -7,8 +7,8 @@ from agent.data.patient_record import ErasureForgotten, PatientRecord
 from agent.patient.request import read_erasures
 from aggregator.resources.version import Phase
 from aggregator.store.scheduled_withdrawals import read_scheduled
-from datavector.apps.simulation.virtual_aggregator import NEVER
 from datavector.errors import AlreadyWithdrawn
+from datavector_trials.simulation.virtual_aggregator import NEVER
 from tests.histories.consortium import DAY, HOUR, MINUTE, WEEK, Consortium, open_consortium
 from tests.histories.hospital import Training
 from tests.histories.promises import revealed_groups, served_patients

@@ -19,13 +19,13 @@ from PIL import Image
 from agent.consent.review import read_index
 from agent.evaluation.evaluator import ReleaseEvaluator
 from agent.state_folder import StateFolder
-from datavector.apps.simulation.virtual_agent import VirtualAgent
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.safetensors_io import write_tensors
 from datavector.training.disk_usage import RESULT_FILE, TUNED_WEIGHTS_FILE
 from datavector.training.train import OtherResult, TrainResult
 from datavector.training.trainer import EpochReport
 from datavector.utils.clock import DAY, utc_now
+from datavector_trials.simulation.virtual_agent import VirtualAgent
 
 AXES = "rest.values"  # a tensor of `make_base` that the network does not use
 MIN_CLASS_SIZE = 2

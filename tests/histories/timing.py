@@ -13,8 +13,8 @@ from datetime import timedelta
 from itertools import product
 from typing import NamedTuple
 
-from datavector.apps.simulation.consortium import BEGINNING
-from datavector.apps.simulation.virtual_agent import Work
+from datavector_trials.simulation.consortium import BEGINNING
+from datavector_trials.simulation.virtual_agent import Work
 from tests.histories.consortium import DAY, HOUR, MINUTE, WEEK, Consortium, open_consortium
 
 STARTS = {"together": 2 * HOUR, "over a week": WEEK}

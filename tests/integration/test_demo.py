@@ -15,12 +15,12 @@ import pytest
 from PIL import Image
 from pydicom.pixels import apply_modality_lut
 
-from datavector.apps.simulation.experiment import FED3R
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.training_recipe import Augmentation, Recipe
 from datavector.backbones.factory import DEFAULT
 from datavector.data.io.resize import to_network_input
 from datavector.inference.predict import Model
+from datavector_trials.simulation.experiment import FED3R
 from tests.datavector.inference.raw_predictions import predict
 from tests.datavector.training.dinov2 import ARCHITECTURE
 from tests.files.dicom import write_dicom

@@ -10,10 +10,10 @@ import shutil
 import pytest
 from PIL import Image
 
-from datavector.apps.demo.images.lesions import LABELS
 from datavector.backbones.factory import DEFAULT
 from datavector.base_creation.pretrained import find_weights
 from datavector.errors import BaseModelError
+from datavector_trials.demo.images.lesions import LABELS
 from devcluster.pages import blocks, page, section, steps, without_numbers
 from devcluster.ports import free_port
 from tests.conftest import build_shared

@@ -14,7 +14,7 @@ LIGHTWEIGHT_MODULES = [
     "aggregator.receiver.main", "aggregator.control.planning.planner", "aggregator.embedded.registry",
     "aggregator.store.files",
     "datavector.artifacts.vector", "datavector.artifacts.base_model", "datavector.merge",
-    "datavector.apps.demo.options",
+    "datavector_trials.demo.options",
 ]  # fmt: skip
 
 

@@ -68,7 +68,7 @@ def test_result_class_keeps_attributes(name: str):
 
 
 def test_simulation_row_keeps_attributes():
-    from datavector.apps.simulation.report.results import Estimate, Row
+    from datavector_trials.simulation.report.results import Estimate, Row
 
     assert attributes_of(Row) >= {"model", "accuracy", "balanced_accuracy", "auroc", "difference"}
     assert Estimate._fields == ("value", "low", "high")

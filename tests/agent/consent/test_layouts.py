@@ -17,11 +17,11 @@ from agent.participant.preparation import adopt_images, preview_images
 from agent.runtime import Agent
 from agent.settings import Data
 from agent.training.preflight import Preflight, log_check, print_check
-from datavector.apps.simulation.inputs.partition import Sources, read_partition
-from datavector.apps.simulation.options import load_agent_settings
 from datavector.data import ImageDataset
 from datavector.errors import DataError
 from datavector.wire.v1.exchange_pb2 import PolicyInfo
+from datavector_trials.simulation.inputs.partition import Sources, read_partition
+from datavector_trials.simulation.options import load_agent_settings
 from tests.agent.conftest import make_agent_settings
 from tests.datavector.training.samples import CLASSES, colour_base
 from tests.files.dicom import write_dicom

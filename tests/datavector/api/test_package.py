@@ -46,7 +46,7 @@ def test_missing_dependency_error_names_the_pip_extra():
 def test_wheel_contains_demo_and_py_typed_marker(tmp_path: Path):
     (wheel,) = WheelBuilder(str(ROOT)).build(directory=str(tmp_path), versions=["standard"])
     with zipfile.ZipFile(wheel) as archive:
-        assert {"datavector/py.typed", "datavector/apps/demo/images/lesions.py"} <= set(archive.namelist())
+        assert {"datavector/py.typed", "datavector_trials/demo/images/lesions.py"} <= set(archive.namelist())
     assert Path(wheel).name in page("docs/installation.md")
 
 

@@ -9,10 +9,10 @@ from agent.data.splits import split_for_training
 from agent.data.training_history import EMPTY
 from agent.settings import AgentSettings, Data
 from agent.state_folder import StateFolder
-from datavector.apps.simulation.inputs.partition import Sources, read_partition
 from datavector.base_creation.warm_start import read_labelled_split
 from datavector.data import CheckResult, ImageDataset, ManifestOptions, check_dataset
 from datavector.labels import Classes
+from datavector_trials.simulation.inputs.partition import Sources, read_partition
 from tests.agent.data.checking import INPUT
 from tests.files.dicom import write_dicom
 

@@ -8,11 +8,11 @@ import pytest
 import torch
 from PIL import Image
 
-from datavector.apps.simulation.inputs.hospital import concatenate
 from datavector.artifacts.base_model import Input
 from datavector.data import ImageDataset, ImageRecord
 from datavector.data.mapped_tensor import map_tensor
 from datavector.labels import Classes
+from datavector_trials.simulation.inputs.hospital import concatenate
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 

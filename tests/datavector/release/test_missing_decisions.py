@@ -3,9 +3,9 @@
 import pytest
 
 from aggregator.control.status.decision_notices import describe_missing_decisions
-from datavector.apps.simulation.report.notes import forecast_decisions
 from datavector.base_creation.create_and_warm_start import create_and_warm_start
 from datavector.release.missing_decisions import NO_REFERENCE_SET, forecast_missing_decisions, why_no_decisions
+from datavector_trials.simulation.report.notes import forecast_decisions
 from tests.datavector.release.samples import CLASSES, lineage
 from tests.datavector.training.dinov2 import ARCHITECTURE, register_tiny_dinov2, small_base
 from tests.files.graph_cache import write_graph_cached

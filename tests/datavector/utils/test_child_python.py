@@ -68,7 +68,7 @@ def test_demo_processes_ignore_modules_in_working_directory(tmp_path, forks):
         (tmp_path / f"{name}.py").write_text("raise SystemExit('shadowed')")
     script = f"""
 from pathlib import Path
-from datavector.apps.demo import processes
+from datavector_trials.demo import processes
 processes.USES_FORK_SERVER = {forks}
 processes.PRELOADED_MODULES = ["random"]
 processes.start_fork_server()

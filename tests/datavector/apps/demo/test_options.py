@@ -6,12 +6,12 @@ from types import SimpleNamespace
 import pytest
 
 from aggregator.resources.policy import MergePolicy
-from datavector.apps.demo.deployment import LocalDeployment
-from datavector.apps.demo.options import DemoOptions, validate
-from datavector.apps.demo.preparation import merge_policy
-from datavector.apps.simulation.inputs.partition import hospital_names
 from datavector.errors import DataError, UsageError
 from datavector.merge import method_names
+from datavector_trials.demo.deployment import LocalDeployment
+from datavector_trials.demo.options import DemoOptions, validate
+from datavector_trials.demo.preparation import merge_policy
+from datavector_trials.simulation.inputs.partition import hospital_names
 
 
 def validate_options(folder: Path, **options: object) -> None:

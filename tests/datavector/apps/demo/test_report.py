@@ -3,10 +3,10 @@
 import numpy as np
 import pytest
 
-from datavector.apps.demo.report import verdict
-from datavector.apps.simulation.options import RowKind
-from datavector.apps.simulation.report.results import Row, SimulationResult
 from datavector.evaluation.bootstrap import bootstrap
+from datavector_trials.demo.report import verdict
+from datavector_trials.simulation.options import RowKind
+from datavector_trials.simulation.report.results import Row, SimulationResult
 
 LABELS = np.arange(100) % 2
 

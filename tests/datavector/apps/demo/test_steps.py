@@ -4,7 +4,7 @@ import time
 
 import pytest
 
-from datavector.apps.demo.steps import Step, Steps, print_detail
+from datavector_trials.demo.steps import Step, Steps, print_detail
 
 
 @pytest.mark.parametrize(("skipped", "number"), [([], "[7/9]"), ([Step.WITHDRAWAL], "[6/8]")])

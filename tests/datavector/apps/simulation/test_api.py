@@ -11,11 +11,11 @@ import pytest
 from PIL import Image
 
 import datavector
-from datavector.apps.simulation.federation import Federation
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.vector import open_vector, write_vector
 from datavector.artifacts.vector_noise import noise_scales
 from datavector.errors import ConfigError, DataError, GpuBusy, ReleaseError, UsageError
+from datavector_trials.simulation.federation import Federation
 from tests.datavector.apps.simulation.conftest import HOSPITALS
 from tests.datavector.apps.simulation.report.reference_auroc import auroc_by_pairs
 from tests.datavector.inference.raw_predictions import predict, top_label
@@ -322,7 +322,7 @@ def test_failed_merge_becomes_a_note_unless_it_is_the_only_row(simulate, monkeyp
         attempts.append(version)
         raise ReleaseError("the logits are constant", remedy="train again")
 
-    monkeypatch.setattr("datavector.apps.simulation.federation.build_version", fail)
+    monkeypatch.setattr("datavector_trials.simulation.federation.build_version", fail)
     result = simulate(rows="alone,merged,sum")
     assert [row.kind for row in result.rows] == ["alone", "alone", "sum"]
     assert "Merged, generation 1 is missing: the logits are constant; train again" in result.notes

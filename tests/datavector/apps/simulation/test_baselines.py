@@ -6,20 +6,20 @@ import numpy as np
 import pytest
 import torch
 
-from datavector.apps.simulation import fedavg
-from datavector.apps.simulation.alone import alone_weights
-from datavector.apps.simulation.evaluator import Evaluator
-from datavector.apps.simulation.experiment import Experiment
-from datavector.apps.simulation.fedavg import FedAvg, average_weights
-from datavector.apps.simulation.federation import Federation
-from datavector.apps.simulation.inputs.hospital import Hospital
-from datavector.apps.simulation.options import FedAvgOptions, PolicyOptions, RowKind, load_agent_settings
-from datavector.apps.simulation.pooled import PooledTraining
-from datavector.apps.simulation.report.curves import load_curve
 from datavector.artifacts.training_recipe import TRAINED_HEAD_RATE_FACTOR
 from datavector.data import ImageDataset, ManifestOptions
 from datavector.training.lr_schedule import BatchSchedule, warmup_cosine_lr
 from datavector.training.settings import RoundSettings, TrainSettings
+from datavector_trials.simulation import fedavg
+from datavector_trials.simulation.alone import alone_weights
+from datavector_trials.simulation.evaluator import Evaluator
+from datavector_trials.simulation.experiment import Experiment
+from datavector_trials.simulation.fedavg import FedAvg, average_weights
+from datavector_trials.simulation.federation import Federation
+from datavector_trials.simulation.inputs.hospital import Hospital
+from datavector_trials.simulation.options import FedAvgOptions, PolicyOptions, RowKind, load_agent_settings
+from datavector_trials.simulation.pooled import PooledTraining
+from datavector_trials.simulation.report.curves import load_curve
 from tests.datavector.training.dinov2 import register_tiny_dinov2, small_base
 from tests.integration.conftest import CLASSES, draw_images
 

@@ -1,6 +1,6 @@
 """The progress of a simulation, from which the time left is estimated."""
 
-from datavector.apps.simulation.progress import TotalProgress
+from datavector_trials.simulation.progress import TotalProgress
 
 
 def test_work_before_an_interruption_does_not_count_as_progress():

@@ -6,13 +6,13 @@ from dataclasses import replace
 
 import pytest
 
-from datavector.apps.simulation.inputs.partition import Sources, read_partition
-from datavector.apps.simulation.options import load_agent_settings
 from datavector.data import ImageDataset, ManifestOptions
 from datavector.data.index.class_list import read_classes
 from datavector.errors import DataError, UsageError
 from datavector.labels import Classes
 from datavector.utils.names import normalize_label
+from datavector_trials.simulation.inputs.partition import Sources, read_partition
+from datavector_trials.simulation.options import load_agent_settings
 
 ROWS = range(120)
 MULTILABEL = ManifestOptions(classes=Classes(is_multilabel=True))

@@ -3,11 +3,11 @@ from pathlib import Path
 
 import pytest
 
-from datavector.apps.simulation.inputs.deal import deal_patients
-from datavector.apps.simulation.options import load_agent_settings
 from datavector.data import ImageDataset, ImageRecord
 from datavector.errors import DataError
 from datavector.labels import UNNAMED_CLASSES, Classes
+from datavector_trials.simulation.inputs.deal import deal_patients
+from datavector_trials.simulation.options import load_agent_settings
 
 
 def assign_to_hospitals(records, hospitals, skew, seed=0, classes=UNNAMED_CLASSES):

@@ -4,12 +4,12 @@ from pathlib import Path
 
 import pytest
 
-from datavector.apps.simulation.inputs.partition import Partition, Sources, hospital_names, read_partition
-from datavector.apps.simulation.inputs.workspace import prepare_folder, weights_digests
-from datavector.apps.simulation.options import load_agent_settings
 from datavector.data import ImageRecord, ManifestOptions
 from datavector.errors import DataError, UsageError
 from datavector.labels import Classes
+from datavector_trials.simulation.inputs.partition import Partition, Sources, hospital_names, read_partition
+from datavector_trials.simulation.inputs.workspace import prepare_folder, weights_digests
+from datavector_trials.simulation.options import load_agent_settings
 from tests.integration.conftest import CLASSES, draw_images
 
 AGENT_SETTINGS = load_agent_settings(None, {})

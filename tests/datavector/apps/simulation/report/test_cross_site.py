@@ -3,14 +3,14 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from datavector.apps.simulation.options import RowKind
-from datavector.apps.simulation.report.chart import draw_chart
-from datavector.apps.simulation.report.cross_site import CrossSite, ModelLogits, Question
-from datavector.apps.simulation.report.results import Row, SimulationResult
-from datavector.apps.simulation.report.verdict import with_verdict
-from datavector.apps.simulation.report.within_hospitals import StratifiedSamples
 from datavector.evaluation.bootstrap import bootstrap
 from datavector.labels import UNKNOWN
+from datavector_trials.simulation.options import RowKind
+from datavector_trials.simulation.report.chart import draw_chart
+from datavector_trials.simulation.report.cross_site import CrossSite, ModelLogits, Question
+from datavector_trials.simulation.report.results import Row, SimulationResult
+from datavector_trials.simulation.report.verdict import with_verdict
+from datavector_trials.simulation.report.within_hospitals import StratifiedSamples
 
 LABELS = np.repeat([0, 1, 0, 1], [10, 40, 40, 10])
 TEST = StratifiedSamples(LABELS, [*map(str, range(100))], ["north"] * 50 + ["south"] * 50)

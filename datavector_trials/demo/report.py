@@ -1,0 +1,114 @@
+"""Compare the demo's models on the test set, with the evaluator, the table and the chart of `datavector simulate`."""
+
+import json
+import tempfile
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from contextlib import redirect_stdout
+from pathlib import Path
+
+from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModelFolder
+from datavector.utils.fs import write_json
+from datavector.utils.paths import is_file
+from datavector_trials.demo.options import DemoOptions
+from datavector_trials.demo.sources import DemoImages
+from datavector_trials.demo.steps import Step
+from datavector_trials.simulation.experiment import BASE, Experiment, alone_name
+from datavector_trials.simulation.inputs.partition import Partition
+from datavector_trials.simulation.inputs.workspace import load_federation
+from datavector_trials.simulation.options import PolicyOptions, RowKind, load_agent_settings
+from datavector_trials.simulation.report.chart import draw_chart
+from datavector_trials.simulation.report.results import Row, SimulationResult, format_difference
+
+# `kind` in report.json
+JSON_KINDS = {RowKind.BASE: "site", RowKind.ALONE: "hospital", RowKind.MERGED: "merged", RowKind.FED3R: "control"}
+
+
+def compare_models(
+    options: DemoOptions,
+    base: BaseModelFolder,
+    images: DemoImages,
+    own_models: Mapping[str, Path],
+    merged_models: Mapping[str, Path],
+) -> SimulationResult:
+    """Evaluate the base model, each hospital's own model, the merged models and a control on the test set.
+
+    Args:
+        images: the control is a linear probe on the images of its hospitals.
+        own_models: each hospital's weights file.
+        merged_models: weights files by their name in the table. The last one is the released model.
+    """
+    models = [(RowKind.BASE, BASE, base.path / BASE_WEIGHTS_FILE)]
+    models += [(RowKind.ALONE, alone_name(hospital), weights) for hospital, weights in own_models.items()]
+    models += [(RowKind.MERGED, name, weights) for name, weights in merged_models.items()]
+    partition = Partition(base.classes, images.hospitals, images.reference, images.test)
+    settings = load_agent_settings(None, {"training.seed": options.seed, "training.device": options.device})
+    with (
+        tempfile.TemporaryDirectory(dir=options.output) as temporary,
+        (options.output / "comparison.log").open("w", encoding="utf-8") as log,
+        redirect_stdout(log),
+    ):
+        federation = load_federation(Path(temporary), partition, base, settings, PolicyOptions(method=options.method))
+        evaluator = federation.evaluator
+        rows = [evaluator.row(kind, name, evaluator.test_logits(weights)) for kind, name, weights in models]
+        control = Experiment(federation).run([RowKind.FED3R])
+    return evaluator.result([*rows, *control.rows], control.notes)
+
+
+def verdict(result: SimulationResult) -> str:
+    """Compare the released model with the best single hospital, and with the control."""
+    released = result.merged
+    best = result.best_hospital("balanced_accuracy")
+    assert released is not None and best is not None  # noqa: S101, PT018  `compare_models` evaluates both
+    comparisons = [_compare(released, best, f"the best hospital's own model ({best.model})")]
+    controls = (row for row in result.rows if row.kind is RowKind.FED3R)
+    comparisons += [_compare(released, row, "a linear probe on all hospitals' images") for row in controls]
+    return "\n  ".join(["In points of balanced accuracy, the released model", *comparisons])
+
+
+def describe_errors_at_home(state_folders: Iterable[Path], version: str) -> str:
+    """Add up the errors in the hospitals' own reports on a version; "" if none compares it with an own model."""
+    errors = Counter[str]()
+    predictions = 0
+    for file in filter(is_file, (folder / "evaluation.metrics.json" for folder in state_folders)):
+        report = json.loads(file.read_bytes())
+        rates = {figure["model"]: figure for figure in report["figures"] if figure["metric"] == "error_rate"}
+        if report["version"] == version and "own" in rates:
+            rates.setdefault("personalised", rates["release"])  # without one, the hospital serves the release
+            errors.update({model: round(rate["value"] * rate["samples"]) for model, rate in rates.items()})
+            predictions += rates["own"]["samples"]
+    if not predictions:
+        return ""
+    return (
+        f"At home, in {predictions} predictions on the hospitals' own test splits, the errors are\n"
+        f"  {errors['own']} with their own models, {errors['release']} with the released model, and "
+        f"{errors['personalised']} with personalised models, which combine the two"
+    )
+
+
+def _compare(model: Row, baseline: Row, description: str) -> str:
+    """Say how a model compares with a baseline. A difference whose interval includes 0 is a tie."""
+    difference = model.difference(baseline, "balanced_accuracy")
+    if difference.low > 0:
+        outcome = "is better than"
+    elif difference.high < 0:
+        outcome = "is worse than"
+    else:
+        outcome = "ties with"
+    return f"{outcome} {description}: {format_difference(difference)}"
+
+
+def write_report(result: SimulationResult, seconds: Mapping[Step, float], folder: Path) -> None:
+    """Write report.json and report.png."""
+    models = [
+        {
+            "model": row.model,
+            "kind": JSON_KINDS[row.kind],
+            "accuracy": row.accuracy.value,
+            "balanced_accuracy": row.balanced_accuracy.value,
+        }
+        for row in result.rows
+    ]
+    durations = {step.value: round(duration, 1) for step, duration in seconds.items()}
+    write_json(folder / "report.json", {"models": models, "test_images": result.test_images, "seconds": durations})
+    draw_chart(result, folder / "report.png")
