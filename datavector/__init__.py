@@ -6,34 +6,15 @@
     datavector.load_release("simulation/release", unsigned=True).classify("image.jpg")
 
 The names in `__all__` are the public API; see docs/python-api.md. Each is imported on first use, so that importing the
-package loads neither NumPy nor PyTorch.
+package loads neither NumPy nor PyTorch. Type checkers read them from __init__.pyi.
 """
 
 import os
 from importlib import import_module
-from typing import TYPE_CHECKING
 
 from datavector.errors import DataVectorError
 from datavector.utils.cpu_memory import available_cores
 from datavector.utils.extras import install_remedy
-
-__all__ = [
-    "ClassificationResult",
-    "DataVectorError",
-    "Estimate",
-    "MergeResult",
-    "Release",
-    "Row",
-    "SimulationResult",
-    "__version__",
-    "apply_vector",
-    "compute_vector",
-    "export_release",
-    "load_release",
-    "merge_checkpoints",
-    "merge_vectors",
-    "simulate",
-]
 
 # Since 1.29, ONNX Runtime sends telemetry from every process that loads it, unless this is set before the import:
 # https://github.com/microsoft/onnxruntime/blob/main/docs/Privacy.md. Only what its ledger lists may leave a hospital.
@@ -62,31 +43,21 @@ _LAZY_EXPORTS = {
     "merge_vectors": ("datavector.api.vectors", "merge"),
     "simulate": ("datavector_trials.simulation.api", "simulate"),
 }
+__all__ = ["DataVectorError", "__version__", *_LAZY_EXPORTS]  # noqa: F822, PLE0604  `__getattr__` has them
 
-if TYPE_CHECKING:
-    from datavector.api.release import Release, load_release
-    from datavector.api.vectors import apply_vector, compute_vector, merge_vectors
-    from datavector.evaluation.roc import Estimate
-    from datavector.inference.result_types import ClassificationResult
-    from datavector.inference.standalone_onnx import export_release
-    from datavector.merge.checkpoints import MergeResult, merge_checkpoints
-    from datavector_trials.simulation.api import simulate
-    from datavector_trials.simulation.report.results import Row, SimulationResult
 
-    __version__: str
-else:  # hidden from type checkers, which would otherwise accept any misspelled name
+def __getattr__(name: str) -> object:
+    if name == "__version__":
+        return import_module("importlib.metadata").version("datavector")
+    if name not in _LAZY_EXPORTS:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    module_name, extra = _LAZY_EXPORTS[name]
+    try:
+        return getattr(import_module(module_name), name)
+    except ImportError as error:
+        error.add_note(f"datavector.{name} needs more packages; {install_remedy(extra)}")
+        raise
 
-    def __getattr__(name: str) -> object:
-        if name == "__version__":
-            return import_module("importlib.metadata").version("datavector")
-        if name not in _LAZY_EXPORTS:
-            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        module_name, extra = _LAZY_EXPORTS[name]
-        try:
-            return getattr(import_module(module_name), name)
-        except ImportError as error:
-            error.add_note(f"datavector.{name} needs more packages; {install_remedy(extra)}")
-            raise
 
-    def __dir__() -> list[str]:
-        return sorted(__all__)
+def __dir__() -> list[str]:
+    return sorted(__all__)

@@ -1,1 +1,1 @@
-"""The programs that stand on the library. Only the commands and the public API import them."""
+"""The programs that stand on the library. Only the commands import them."""

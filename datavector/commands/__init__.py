@@ -1,1 +1,1 @@
-"""The command line. `agent.commands` and `aggregator.commands` register their commands through entry points."""
+"""The command line. `main.command_line` adds the commands of `agent`, `aggregator` and `datavector_trials`."""

@@ -11,15 +11,13 @@ import os
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
-from importlib import metadata
+from importlib import import_module, metadata
 from typing import Annotated
 
 import typer
 
-# --help lists the commands, and their headings, in the order of these imports.
+# --help lists the commands, and their headings, in the order of these imports, after TRIAL_COMMANDS.
 # isort: off
-from datavector_trials.commands import demo as demo
-from datavector_trials.commands import simulate as simulate
 from datavector.commands import certs as certs
 from datavector.commands import inference as inference
 from datavector.commands import models as models
@@ -34,6 +32,7 @@ from datavector.utils.log import log_to_stdout
 _PATH_ERRNOS = {errno.EACCES, errno.EEXIST, errno.EISDIR, errno.ENOENT, errno.ENOTDIR, errno.EPERM, errno.EROFS}
 
 CTRL_C_EXIT_CODE = 130  # as Typer sets it
+TRIAL_COMMANDS = ("demo", "simulate")
 
 
 def main() -> None:
@@ -47,9 +46,12 @@ def main() -> None:
 
 
 def command_line() -> typer.Typer:
-    """Return the Typer app with all commands, including those of the entry point group `datavector.commands`."""
+    """Return the Typer app with all commands, including those of the packages that stand on this library."""
+    for name in TRIAL_COMMANDS:
+        import_module(f"datavector_trials.commands.{name}")
     for entry_point in metadata.entry_points(group="datavector.commands"):
         entry_point.load()
+    app.registered_commands.sort(key=lambda command: command.name not in TRIAL_COMMANDS)
     return app
 
 

@@ -17,7 +17,7 @@ from typing import Any, Literal
 LogFormatName = Literal["text", "json"]
 LogLevelName = Literal["debug", "info", "warning", "error"]
 
-PACKAGES = ("agent", "aggregator", "datavector")
+PACKAGES = ("agent", "aggregator", "datavector", "datavector_trials")
 ACCESS_LOGGER = "aggregator.receiver.access_log"
 
 _NEEDS_NO_QUOTES = re.compile(r'[^\s="]+')

@@ -11,7 +11,7 @@ from datavector.errors import DataVectorError
 from datavector.utils.paths import glob
 
 
-@app.command(rich_help_panel=START_PANEL)
+@app.command("demo", rich_help_panel=START_PANEL)
 def demo(
     output: OutputOption = Path("demo-out"),
     hospitals: Annotated[int, typer.Option(min=2, max=26, help="Number of hospitals.")] = 4,

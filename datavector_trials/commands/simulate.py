@@ -42,7 +42,7 @@ def _option(panel: str, text: str, **options: Any) -> Any:
     return typer.Option(help=text, rich_help_panel=panel, show_default=False, **options)
 
 
-@app.command(rich_help_panel=START_PANEL)
+@app.command("simulate", rich_help_panel=START_PANEL)
 def simulate(
     data: Annotated[
         list[Path], typer.Argument(help="A folder or manifest for each hospital, or a single one for all of them.")

@@ -48,7 +48,17 @@ FILE_NAME = re.compile(
 )
 NON_SETTING_PREFIX = re.compile(r"datavector\.|model\.|\w+\.example\.org|resources\.|spec\.|torch\.")
 PAGE_MENTION = re.compile(r"(?<!\w/)(docs/[\w-]+\.md|bench/README\.md)(?:#([\w-]+))?")  # not in a URL
-SOURCE_FOLDERS = "agent", "aggregator", "bench", "charts", "datavector", "devcluster", "images", "proto"
+SOURCE_FOLDERS = (
+    "agent",
+    "aggregator",
+    "bench",
+    "charts",
+    "datavector",
+    "datavector_trials",
+    "devcluster",
+    "images",
+    "proto",
+)
 SOURCE_SUFFIXES = ".html", ".js", ".json", ".md", ".proto", ".py", ".sh", ".tpl", ".txt", ".yaml"
 
 

@@ -32,6 +32,10 @@ def test_every_command_has_help(path: tuple[str, ...]):
     assert "--help" in result.output
 
 
+def test_help_begins_with_the_commands_for_newcomers():
+    assert [*typer.main.get_command(command_line()).commands][:2] == ["demo", "simulate"]
+
+
 @pytest.mark.parametrize("path", PATHS, ids=" ".join)
 def test_every_command_rejects_unknown_flag(path: tuple[str, ...]):
     result = CliRunner().invoke(command_line(), [*path, "--no-such-flag"])

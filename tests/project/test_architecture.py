@@ -34,7 +34,7 @@ def test_lightweight_module_imports_neither_torch_nor_onnx(module):
 def test_read_text_and_write_text_always_specify_encoding():
     """Ruff's PLW1514 checks this only where it can infer the type."""
     root = Path(__file__).parents[2]
-    for path in root.glob("[ad]*/**/*.py"):  # agent, aggregator, datavector, devcluster
+    for path in root.glob("[ad]*/**/*.py"):  # agent, aggregator, datavector, datavector_trials, devcluster
         for call in (node for node in ast.walk(ast.parse(path.read_bytes())) if isinstance(node, ast.Call)):
             if isinstance(call.func, ast.Attribute) and call.func.attr in ("read_text", "write_text"):
                 assert "encoding" in {keyword.arg for keyword in call.keywords}, f"{path}:{call.lineno}"
@@ -71,6 +71,7 @@ def test_receiver_imports_neither_kubernetes_nor_sqlite():
 
 def test_cli_modules_import_no_heavy_dependencies():
     commands = "datavector.commands.main, agent.commands, aggregator.commands"
+    commands += ", datavector_trials.commands.demo, datavector_trials.commands.simulate"
     assert not imported_by(commands) & {"numpy", "grpc", "pydantic", "torch", "onnxruntime"}
 
 

@@ -13,8 +13,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-SOURCE = ("agent", "aggregator", "bench", "datavector", "devcluster", "tests")
-PRODUCT = {ROOT / name for name in ("agent", "aggregator", "datavector")}
+SOURCE = ("agent", "aggregator", "bench", "datavector", "datavector_trials", "devcluster", "tests")
+PRODUCT = {ROOT / name for name in ("agent", "aggregator", "datavector", "datavector_trials")}
 GENERATED = ROOT / "datavector/wire/v1"
 VAGUE_NAMES = {"found", "each", "said", "told", "there", "own"}
 MAX_PACKED_PER_1000_LINES = 2.5

@@ -1,10 +1,11 @@
 """The public API of `import datavector`, and the examples in docs/python-api.md."""
 
+import ast
 import json
 import subprocess
 import sys
 import zipfile
-from importlib import metadata
+from importlib import import_module, metadata
 from pathlib import Path
 
 import onnxruntime
@@ -14,6 +15,7 @@ from hatchling.builders.wheel import WheelBuilder
 from PIL import Image
 
 import datavector
+from datavector.utils.log import PACKAGES
 from devcluster import ROOT
 from devcluster.pages import blocks, page
 from tests.integration.conftest import CLASSES, draw_images
@@ -38,6 +40,18 @@ def test_every_public_name_is_listed_and_documented():
     assert not hasattr(datavector, "simulator")
 
 
+def test_type_stub_declares_every_public_name():
+    stub = ast.parse((ROOT / "datavector/__init__.pyi").read_bytes())
+    module_by_name = {node.names[0].asname: node.module for node in stub.body if isinstance(node, ast.ImportFrom)}
+    assert {*module_by_name, "__version__"} == set(datavector.__all__)
+    for name, module in module_by_name.items():
+        assert getattr(import_module(module), name) is getattr(datavector, name)
+
+
+def test_container_builds_get_every_package():
+    assert {f"!{package}" for package in PACKAGES} <= set((ROOT / ".dockerignore").read_text().splitlines())
+
+
 def test_missing_dependency_error_names_the_pip_extra():
     process = run_python("import sys, datavector; sys.modules['threadpoolctl'] = None; datavector.merge_vectors")
     assert "pip install '.[merge]'" in process.stderr
@@ -46,7 +60,9 @@ def test_missing_dependency_error_names_the_pip_extra():
 def test_wheel_contains_demo_and_py_typed_marker(tmp_path: Path):
     (wheel,) = WheelBuilder(str(ROOT)).build(directory=str(tmp_path), versions=["standard"])
     with zipfile.ZipFile(wheel) as archive:
-        assert {"datavector/py.typed", "datavector_trials/demo/images/lesions.py"} <= set(archive.namelist())
+        files = set(archive.namelist())
+    assert {"datavector/py.typed", "datavector/__init__.pyi", "datavector_trials/py.typed"} <= files
+    assert "datavector_trials/demo/images/lesions.py" in files
     assert Path(wheel).name in page("docs/installation.md")
 
 

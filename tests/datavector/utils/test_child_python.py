@@ -11,6 +11,7 @@ import pytest
 from aggregator.embedded.jobs import run_job
 from datavector.commands.main import command_line
 from datavector.utils.child_python import python_module
+from datavector.utils.log import PACKAGES
 
 ROOT = Path(__file__).parents[3]
 
@@ -57,7 +58,7 @@ def test_child_python_omits_safe_path_flag_in_a_source_checkout(monkeypatch: pyt
 
 def test_only_child_python_module_starts_interpreters_without_safe_path_flag():
     unsafe = re.compile(r'sys\.executable(?!, "-P")|multiprocessing|ProcessPoolExecutor')
-    sources = [path for package in ("agent", "aggregator", "datavector") for path in (ROOT / package).rglob("*.py")]
+    sources = [path for package in PACKAGES for path in (ROOT / package).rglob("*.py")]
     starters = {path.name for path in sources if unsafe.search(path.read_text(encoding="utf-8"))}
     assert starters == {"child_python.py", "processes.py"}  # the next test covers the demo's
 
