@@ -1,6 +1,6 @@
 """The steps that fill the table of a simulation, run in order with progress and time left.
 
-Tests: tests/datavector/apps/simulation/test_api.py, tests/datavector/apps/simulation/test_baselines.py.
+Tests: tests/datavector_trials/simulation/test_api.py, tests/datavector_trials/simulation/test_baselines.py.
 """
 
 import json

@@ -4,7 +4,7 @@ Every hospital trains once between two merges, so there is nothing to plan. `tim
 
 Every result is kept in the federation's folder, so that an interrupted run resumes.
 
-Tests: tests/datavector/apps/simulation/test_api.py.
+Tests: tests/datavector_trials/simulation/test_api.py.
 """
 
 import hashlib

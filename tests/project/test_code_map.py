@@ -8,7 +8,7 @@ from pathlib import Path
 ROOT = Path(__file__).parents[2]
 MODULES = [
     path.relative_to(ROOT)
-    for package in ("agent", "aggregator", "datavector")
+    for package in ("agent", "aggregator", "datavector", "datavector_trials")
     for path in sorted((ROOT / package).rglob("*.py"))
     if ROOT / "datavector/wire/v1" not in path.parents
 ]

@@ -3,7 +3,7 @@
 A lesion is a shape with a colour, and layers of structures painted over it. "Depth" is where a pixel lies in the shape:
 1 in the centre, 0 on the border, negative outside.
 
-Tests: tests/datavector/apps/demo/test_synthetic.py.
+Tests: tests/datavector_trials/demo/test_synthetic.py.
 """
 
 import math

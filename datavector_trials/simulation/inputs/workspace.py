@@ -1,6 +1,6 @@
 """Set up the working folder of a simulation: manifests, base model and decoded images.
 
-Tests: tests/datavector/apps/simulation/test_api.py.
+Tests: tests/datavector_trials/simulation/test_api.py.
 """
 
 import hashlib

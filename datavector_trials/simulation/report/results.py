@@ -1,6 +1,6 @@
 """The table of a simulation: as Python objects, as text, and as JSON.
 
-Tests: tests/datavector/apps/simulation/test_api.py, tests/datavector/apps/simulation/report/test_cross_site.py.
+Tests: tests/datavector_trials/simulation/test_api.py, tests/datavector_trials/simulation/report/test_cross_site.py.
 """
 
 import math

@@ -3,7 +3,7 @@ import pytest
 
 from datavector.evaluation.bootstrap import METRICS, auroc, bootstrap, metrics
 from datavector.labels import UNKNOWN
-from tests.datavector.apps.simulation.report.reference_auroc import auroc_by_pairs
+from tests.datavector_trials.simulation.report.reference_auroc import auroc_by_pairs
 
 
 def random_predictions(images=200, classes=3, seed=0):

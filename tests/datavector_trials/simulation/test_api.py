@@ -16,9 +16,9 @@ from datavector.artifacts.vector import open_vector, write_vector
 from datavector.artifacts.vector_noise import noise_scales
 from datavector.errors import ConfigError, DataError, GpuBusy, ReleaseError, UsageError
 from datavector_trials.simulation.federation import Federation
-from tests.datavector.apps.simulation.conftest import HOSPITALS
-from tests.datavector.apps.simulation.report.reference_auroc import auroc_by_pairs
 from tests.datavector.inference.raw_predictions import predict, top_label
+from tests.datavector_trials.simulation.conftest import HOSPITALS
+from tests.datavector_trials.simulation.report.reference_auroc import auroc_by_pairs
 from tests.integration.conftest import draw_images
 
 

@@ -3,7 +3,7 @@
 import json
 
 from datavector.utils.fs import sha256_file
-from tests.datavector.apps.simulation.conftest import HOSPITALS
+from tests.datavector_trials.simulation.conftest import HOSPITALS
 from tests.integration.conftest import draw_images
 
 
