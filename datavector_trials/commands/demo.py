@@ -10,12 +10,14 @@ from datavector.commands.groups import START_PANEL, DeviceOption, OutputOption, 
 from datavector.errors import DataVectorError
 from datavector.utils.paths import glob
 
+MIN_IMAGES = 15  # a hospital has three classes, and trains only on those with five patients
+
 
 @app.command("demo", rich_help_panel=START_PANEL)
 def demo(
     output: OutputOption = Path("demo-out"),
     hospitals: Annotated[int, typer.Option(min=2, max=26, help="Number of hospitals.")] = 4,
-    images: Annotated[int, typer.Option(min=8, help="Number of training images per hospital.")] = 100,
+    images: Annotated[int, typer.Option(min=MIN_IMAGES, help="Number of training images per hospital.")] = 100,
     epochs: Annotated[int, typer.Option(min=1, help="Epochs of each hospital's trainings.")] = 3,
     seed: Annotated[int, typer.Option(min=0, help="Seed of the images and of training.")] = 0,
     architecture: Annotated[
