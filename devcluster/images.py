@@ -47,7 +47,7 @@ class Image:
 
     @property
     def tag(self) -> str:
-        return f"localhost/{self.name}:0.23.0"
+        return f"localhost/{self.name}:0.24.0"
 
 
 AGGREGATOR = Image("datavector-aggregator", "Dockerfile.aggregator", "aggregator")

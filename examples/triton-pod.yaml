@@ -19,7 +19,7 @@ spec:
       readinessProbe: {httpGet: {path: /v2/models/lesions/ready, port: http}}
       volumeMounts: [{name: serving, mountPath: /serving}]
     - name: fetch
-      image: registry.example.org/datavector-agent:0.23.0
+      image: registry.example.org/datavector-agent:0.24.0
       args: [release, fetch, --watch, --output=/serving, --triton=localhost:8000, --set=metrics_port=9090,
              --set=aggregator=merge.example.org:8443,
              --set=tls.certificate=/tls/tls.crt, --set=tls.key=/tls/tls.key, --set=tls.ca=/tls/ca.crt]

@@ -1,4 +1,4 @@
-# Publishes what a tag names, such as v0.23.0; images/release.sh says what that is.
+# Publishes what a tag names, such as v0.24.0; images/release.sh says what that is.
 name: release
 
 on:
