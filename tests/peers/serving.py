@@ -190,12 +190,16 @@ class Serving:
 
     def __init__(self, store: Store, settings: ReceiverSettings) -> None:
         self.store = store
-        self.registry = SqliteRegistry(store.root / "registry.sqlite")
         self.wake_count = 0
+        self._settings = settings
+        self._start()
+
+    def _start(self) -> None:
+        self.registry = SqliteRegistry(self.store.root / "registry.sqlite")
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
         self._thread.start()
-        self.receiver = Receiver(store, settings, self._wake)
+        self.receiver = Receiver(self.store, self._settings, self._wake)
         self.records = self.receiver.resources
         self._run(self.receiver.start())
         self.address = f"localhost:{self.receiver.port}"
@@ -206,6 +210,15 @@ class Serving:
         self._thread.join()
         self._loop.close()
         self.registry.close()
+
+    @contextmanager
+    def stopped(self) -> Iterator[None]:
+        """Stop while the block changes the store's files. Afterwards, the receiver has another address."""
+        self.stop()
+        try:
+            yield
+        finally:
+            self._start()
 
     def release(self, policy: str = "small") -> ModelVersion:
         """Reconcile, running due Jobs in this thread, and return the policy's newest Ready version."""

@@ -2,6 +2,7 @@
 
 import shutil
 from datetime import timedelta
+from functools import partial
 from unittest.mock import Mock
 
 import pytest
@@ -22,11 +23,20 @@ from datavector.errors import Interrupted
 from datavector.head.shared import fit_shared_head
 from datavector.labels import multilabel_classes
 from datavector.training.inference import run_inference
-from tests.conftest import build_once
+from tests.conftest import build_once, build_shared
 from tests.datavector.training.dinov2 import register_tiny_dinov2, small_base
 from tests.files.graph_cache import write_graph_cached
 from tests.integration.conftest import CLASSES, draw_images
 from tests.peers.serving import policy_for_base
+
+
+@pytest.fixture
+def tmp_path(tmp_path, tmp_path_factory):
+    """One path for all tests of a worker, which `members` needs: a state folder knows files by their absolute paths."""
+    fixed_path = tmp_path_factory.getbasetemp() / "participants"
+    fixed_path.mkdir()
+    yield fixed_path
+    fixed_path.rename(tmp_path / fixed_path.name)  # where pytest keeps it, if the test has failed
 
 
 @pytest.fixture
@@ -125,7 +135,8 @@ class Hospital:
 @pytest.fixture
 def hospital(receiver, connect, authority, tmp_path, task):
     def make(name: str, *, watch: bool = True, epochs: int = 1) -> Hospital:
-        draw_images(tmp_path / name, seed=ord(name[0]), images=48)
+        images = build_shared(f"images-{name}", partial(draw_images, seed=ord(name[0]), images=48))
+        shutil.copytree(images, tmp_path / name, copy_function=shutil.copy)
         settings = AgentSettings(
             aggregator=receiver.address,
             state=tmp_path / f"{name}-state",
@@ -138,7 +149,7 @@ def hospital(receiver, connect, authority, tmp_path, task):
             | ({"assessed_findings": CLASSES} if task == "multilabel" else {}),
             training={"epochs": epochs, "device": "cpu"},
         )
-        settings.state.mkdir()
+        settings.state.mkdir(exist_ok=True)
         client = connect(receiver.address, name, ledger=StateFolder(settings.state).ledger)
         return Hospital(Agent(settings, client, Metrics()), receiver)
 
@@ -201,11 +212,25 @@ def take_turns(receiver):
 
 
 @pytest.fixture
-def members(consenting, receiver, take_turns):
-    """North and south, which have both evaluated an update's last model."""
-    skip_retraining(receiver)
+def members(consenting, receiver, take_turns, task, tmp_path):
+    """North and south, which have both evaluated an update's last model. They and the receiver have restarted since.
+
+    Each worker trains them once, and copies their state folders and the store for every test.
+    """
+    snapshot = tmp_path.with_name(f"members-{task}")
+    is_trained = snapshot.exists()
+    if not is_trained:
+        skip_retraining(receiver)
+        take_turns(consenting("north"), consenting("south"))
+    with receiver.stopped():
+        if not is_trained:
+            for folder in ("north", "south"):  # `consenting` provides the same images again
+                shutil.rmtree(tmp_path / folder)
+            shutil.copytree(tmp_path, snapshot, symlinks=True)
+        for folder in ("store", "north-state", "south-state"):
+            shutil.rmtree(tmp_path / folder, ignore_errors=True)
+            shutil.copytree(snapshot / folder, tmp_path / folder, symlinks=True)
     hospitals = consenting("north"), consenting("south")
-    take_turns(*hospitals)
     hospitals[0].configure(personalised_model=True)
     return hospitals
 

@@ -15,6 +15,7 @@ from aggregator.resources.version import newest_served
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.data import ImageDataset, ImageRecord, parallel_decode
 from datavector.wire.causes import Cause
+from tests.agent.participant.test_patient_show import first_in
 
 
 def state_files(hospital):
@@ -75,13 +76,13 @@ def test_renamed_files_are_no_objection(north, trainings, caplog):
     assert EARLIER_UPLOADS not in caplog.text
 
 
-def test_objection_erases_derived_files(trainings, members):
+def test_objection_erases_derived_files(members):
     north, _ = members
     north.configure(personalised_model=False)
     before = state_files(north)
     derived = {name for name in before if name.startswith(("baselines/", "evaluation."))}
     assert {name.partition("/")[0] for name in derived} >= {"baselines", "evaluation.html"}
-    north.write_manifest(trainings[0][0])
+    north.write_manifest(first_in(north, "train")[0])
     north.run_once()
     after = state_files(north)
     unchanged = {name for name in before if before[name] == after.get(name)}
