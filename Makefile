@@ -15,11 +15,6 @@ CORES  := $(shell getconf _NPROCESSORS_ONLN)
 MAX_WORKERS ?= $(shell $(BIN)/python -c 'from datavector.utils.cpu_memory import available_memory; print(max(1, int(available_memory() / 2.5e9)))')
 TESTS   = pytest --numprocesses=$(shell expr $(CORES) + 1) --maxprocesses=$(MAX_WORKERS) --dist=worksteal --basetemp=.tests-$@ $(if $(CI),--durations=25)
 QUICK  := -m "not slow and not kubernetes"
-CORE   := tests/agent/training/test_finetune.py tests/datavector/training/test_full_fine_tuning.py \
-          tests/agent/transport/test_upload.py tests/aggregator/receiver/test_uploads.py tests/aggregator/test_job.py \
-          tests/aggregator/embedded/test_reconciler.py tests/histories \
-          tests/agent/participant tests/agent/histories tests/agent/training/test_retraining.py \
-          tests/datavector/apps/pacs/test_one_score.py
 
 export UV_CACHE_DIR ?= $(CURDIR)/.cache
 export UV_SYSTEM_CERTS := 1
@@ -32,9 +27,9 @@ endif
 export TORCH_BACKEND ?= $(if $(PACKAGE_INDEX),,auto)
 
 # A worker for each core, and one for the time that others wait.
-test test-core test-all test-oldest test-newest test-released test-rest test-core-properties mark-slow record e2e-api e2e-helm: export OMP_NUM_THREADS := 1
+test test-core test-all test-oldest test-newest test-released test-released-quick test-released-slow test-rest mark-slow record e2e-api e2e-core e2e-helm: export OMP_NUM_THREADS := 1
 
-.PHONY: install demo demo-cluster demo-cluster-empty demo-cluster-down e2e-demo test test-core test-all test-oldest test-newest test-released test-rest test-core-properties mark-slow record e2e e2e-api e2e-helm e2e-node e2e-smoke e2e-upgrade check docs reference bench bench-gpu stubs crds values lock format clean
+.PHONY: install demo demo-cluster demo-cluster-empty demo-cluster-down e2e-demo test test-core test-all test-oldest test-newest test-released test-released-quick test-released-slow test-rest mark-slow record e2e e2e-api e2e-core e2e-helm e2e-node e2e-smoke e2e-upgrade check docs reference bench bench-gpu stubs crds values lock format clean
 
 demo: $(USABLE)         ## from images to one merged ONNX model, in minutes
 	@$(BIN)/datavector demo --output $(OUT)
@@ -55,20 +50,16 @@ test: $(READY)          ## what everybody can run, in minutes: real TLS, real pr
 	@rm -rf .tests-$@
 	@echo "Left to make test-all: many examples of each property, kills, outages, every page. Left to make e2e: Kubernetes."
 
-test-core: $(READY)     ## the slow tests of training, consent, recovery, upload, merge job, reconciler and histories
-	$(BIN)/$(TESTS) -m "slow and not kubernetes" $(CORE)
+test-core: $(READY)     ## the slow tests marked core: training, consent, recovery, upload, merge job, reconciler, histories
+	$(BIN)/$(TESTS) -m "slow and core and not kubernetes"
 	@rm -rf .tests-$@
 
 test-all: $(READY)      ## what make test runs and what it leaves: each property with many examples, kills, outages
 	$(BIN)/$(TESTS) -m "not kubernetes" --hypothesis-profile=many
 	@rm -rf .tests-$@
 
-test-rest: $(READY)     ## with test-core-properties, what test-all adds to test and test-core
-	$(BIN)/$(TESTS) -m "(slow or hypothesis) and not kubernetes" --hypothesis-profile=many $(addprefix --ignore=,$(CORE))
-	@rm -rf .tests-$@
-
-test-core-properties: $(READY)
-	$(BIN)/$(TESTS) -m "hypothesis and not kubernetes" --hypothesis-profile=many $(CORE)
+test-rest: $(READY)     ## what test-all adds to test and test-core
+	$(BIN)/$(TESTS) -m "(slow and not core or hypothesis) and not kubernetes" --hypothesis-profile=many
 	@rm -rf .tests-$@
 
 mark-slow: $(READY)     ## measures every test, and lists those that make test leaves out in tests/slow.txt
@@ -95,6 +86,14 @@ test-released: $(READY) ## whether all that released versions have stored opens 
 	$(BIN)/$(TESTS) tests/released
 	@rm -rf .tests-$@
 
+test-released-quick: $(READY) ## opens every recording, but trains again only from the newest
+	$(BIN)/$(TESTS) tests/released -m "not slow"
+	@rm -rf .tests-$@
+
+test-released-slow: $(READY) ## the rest of test-released
+	$(BIN)/$(TESTS) tests/released -m slow
+	@rm -rf .tests-$@
+
 record: $(READY)        ## what a release writes, for test-released: make record RECORD=7a039ed
 	$(BIN)/$(TESTS) tests/released/record.py
 	@rm -rf .tests-$@
@@ -104,6 +103,10 @@ e2e: e2e-node e2e-api   ## with Kubernetes: KUBECONFIG's, or kind; CLUSTER=here 
 e2e-api: $(READY)
 	@$(BIN)/python -m devcluster.choice api
 	$(BIN)/$(TESTS) -m kubernetes
+
+e2e-core: $(READY)      ## the tests of e2e-api marked core: operator, permissions, CRDs, registry, installing the charts
+	@$(BIN)/python -m devcluster.choice api
+	$(BIN)/$(TESTS) -m "kubernetes and core"
 
 e2e-helm: $(READY)      ## the parts of check and e2e-api that run Helm; HELM_VERSION chooses one, with CLUSTER=here
 	@$(BIN)/python -m devcluster.choice api

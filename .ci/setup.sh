@@ -15,6 +15,8 @@ if [ "$(id -u)" = 0 ] && command -v apt-get >/dev/null && ! dpkg -s $packages >/
 fi </dev/null &
 # The tests are bound by the CPU, so the Go programs (Kubernetes, Helm, Prometheus) collect garbage less often.
 export GOGC=400
+# Without its cache, which a fresh clone lacks, mypy takes minutes. It checks again every file whose content has changed.
+export MYPY_CACHE_DIR=${MYPY_CACHE_DIR:-${XDG_CACHE_HOME:-$HOME/.cache}/datavector/mypy}
 time make .venv/.ready
 .venv/bin/uv pip install --quiet --python .venv --no-deps openvino  # it would replace the locked NumPy
 export MODEL_SIGNING=$PWD/.cache/signing/bin/model_signing  # OpenSSF's tool, which must accept our signatures
@@ -32,7 +34,7 @@ run() {
   for target; do
     local TIMEFORMAT="$target took %0lR"
     case $target in
-      test | test-core* | test-all | test-rest | test-released | mark-slow) without_fsync=$(command -v eatmydata || true) ;;  # fsync matters only if the machine fails
+      test | test-core | test-all | test-rest | test-released* | mark-slow) without_fsync=$(command -v eatmydata || true) ;;  # fsync matters only if the machine fails
       *) without_fsync= ;;
     esac
     time $without_fsync make --output-sync --jobs=2 "$target" CLUSTER=here </dev/null

@@ -1,4 +1,4 @@
-"""Marks tests as slow by their measured time.
+"""Marks tests as slow by their measured time, and as core if tests/core.txt names them or their file.
 
 `pytest --measure FILE` appends the seconds of each test and shared fixture to a file of JSON lines, from which
 `python -m tests.harness.slow FILE` writes tests/slow.txt. `make mark-slow` does both.
@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 SLOW_LIST = Path(__file__).parents[1] / "slow.txt"
+CORE_LIST = SLOW_LIST.with_name("core.txt")
 MAX_QUICK_SECONDS = 1
 
 
@@ -28,7 +29,10 @@ def pytest_configure(config):
 @pytest.hookimpl(tryfirst=True)  # before -m deselects
 def pytest_collection_modifyitems(items):
     listed = set(SLOW_LIST.read_text(encoding="utf-8").splitlines())
+    core = set(CORE_LIST.read_text(encoding="utf-8").splitlines())
     for item in items:
+        if core & {_function(item.nodeid), item.nodeid.partition("::")[0]}:
+            item.add_marker("core")
         if listed & {item.nodeid, _function(item.nodeid)} and not item.get_closest_marker("story"):
             item.add_marker("slow")
 

@@ -1,7 +1,9 @@
-"""The list of slow tests."""
+"""The lists of slow tests and of core tests."""
+
+import pytest
 
 from tests.harness.forking import ROOT
-from tests.harness.slow import SLOW_LIST, find_slow_tests
+from tests.harness.slow import CORE_LIST, SLOW_LIST, find_slow_tests
 
 
 def test_a_test_is_slow_by_its_own_time_or_its_share_of_a_fixture():
@@ -18,7 +20,9 @@ def test_a_test_is_slow_by_its_own_time_or_its_share_of_a_fixture():
     assert find_slow_tests(records) == ["reads_demo", "signs[large]", "trains"]
 
 
-def test_list_names_only_tests_that_exist():
-    for line in SLOW_LIST.read_text(encoding="utf-8").splitlines():
-        file, *_, function = line.partition("[")[0].split("::")
-        assert function in (ROOT / file).read_text(encoding="utf-8"), f"rename or remove {line} in {SLOW_LIST}"
+@pytest.mark.parametrize("path", [SLOW_LIST, CORE_LIST], ids=["slow", "core"])
+def test_list_names_only_tests_that_exist(path):
+    for line in path.read_text(encoding="utf-8").splitlines():
+        file, *names = line.partition("[")[0].split("::")
+        source = (ROOT / file).read_text(encoding="utf-8")
+        assert all(name in source for name in names), f"rename or remove {line} in {path}"

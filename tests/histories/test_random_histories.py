@@ -1,16 +1,16 @@
-"""Random histories keep the promises of `history`. HISTORIES=1000 runs more of them."""
-
-import os
+"""Random histories keep the promises of `history`."""
 
 import pytest
 
 from tests.aggregator.registries.backends import KUBERNETES
+from tests.harness.seeds import history_seeds
 from tests.histories.consortium import DAY
 from tests.histories.history import play
 from tests.histories.promises import revealed_groups
 
 
-@pytest.mark.parametrize("seed", range(int(os.environ.get("HISTORIES", "24"))))
+# 254 and 830 have each found a fault.
+@pytest.mark.parametrize("seed", history_seeds(core=[0, 1, 254, 830], count=24))
 def test_history_keeps_every_promise(seed):
     history = play(seed)
     assert history.served[-1]

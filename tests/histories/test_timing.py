@@ -18,7 +18,7 @@ DAYS_OF_0_22 = {
 
 @pytest.mark.parametrize("schedule", SCHEDULES)
 @pytest.mark.parametrize("start", STARTS)
-@pytest.mark.parametrize("size", [4, *(pytest.param(size, marks=pytest.mark.slow) for size in (8, 20))])
+@pytest.mark.parametrize("size", [pytest.param(4, marks=pytest.mark.core), 8, 20])
 def test_first_model_takes_two_merges_two_trainings_one_evaluation_and_three_connections(size, start, schedule):
     (cost,) = measure(size, start, schedule, "expected")
     assert (cost.merges, cost.trainings, cost.evaluations, cost.connections) == (2, 2, 1, 3)

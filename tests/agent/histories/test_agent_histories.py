@@ -1,4 +1,4 @@
-"""Random histories of the real agent: its loop, state folder, ledger, trainer and transport. HISTORIES=300 runs more.
+"""Random histories of the real agent: its loop, state folder, ledger, trainer and transport.
 
 Events happen while it sleeps, after an epoch, between two looks at its images, during an outage, and
 before a report or a bundle leaves. After each, `inquiries` asks what has happened to three patients.
@@ -29,6 +29,7 @@ from tests.agent.histories.inquiries import Inquiries
 from tests.agent.histories.scripted_receiver import ScriptedReceiver
 from tests.agent.histories.witness import Witness, wrap
 from tests.datavector.training.dinov2 import register_tiny_dinov2, small_base
+from tests.harness.seeds import history_seeds
 
 MODES = ("running", "once", "offline", "once", "watching", "evaluating")
 THEMES = ("patients", "images", "rolling")  # the first and the last add their own events
@@ -297,10 +298,8 @@ def serving(start_receiver, tmp_path, monkeypatch):
     return serving
 
 
-SEEDS = range(int(os.environ.get("HISTORIES", "18")))
-
-
-@pytest.mark.parametrize("seed", [*SEEDS, pytest.param(190, id="an objection after many failures")])
+# The core seeds cover every theme. In 190, an objection follows many failures.
+@pytest.mark.parametrize("seed", history_seeds(core=[2, 12, 190], count=18))
 def test_no_work_of_an_excluded_image_leaves_and_the_agent_recovers(
     seed, serving, connect, authority, tmp_path, monkeypatch
 ):

@@ -29,6 +29,7 @@ from tests.agent.histories.archive import BLANK
 from tests.agent.histories.scripted_receiver import ScriptedReceiver
 from tests.agent.histories.test_agent_histories import MAX_OBJECTIONS, History, Killed, serving  # noqa: F401
 from tests.agent.histories.witness import sha256_of, wrap
+from tests.harness.seeds import history_seeds
 
 EVENTS = 45
 MIN_REQUESTS = 2
@@ -236,7 +237,7 @@ def erasing_receiver(monkeypatch):
     monkeypatch.setattr(signal, "signal", lambda *_: None)  # the command's handlers would outlast the test
 
 
-@pytest.mark.parametrize("seed", range(int(os.environ.get("HISTORIES", "6"))))
+@pytest.mark.parametrize("seed", history_seeds(core=[1], count=6))
 def test_listed_uploads_end_in_time_and_the_record_is_true(seed, serving, connect, authority, tmp_path, monkeypatch):  # noqa: F811
     relay = connect(serving.address, "serving", reading=True)
     history = ErasureHistory(seed, serving, relay, authority, tmp_path, monkeypatch)

@@ -36,6 +36,7 @@ from tests.agent.histories.witness import wrap
 from tests.datavector.release.samples import lineage
 from tests.datavector.training.dinov2 import small_base
 from tests.files.graph_cache import write_graph_cached
+from tests.harness.seeds import history_seeds
 
 
 class ReleasingReceiver(ScriptedReceiver):
@@ -175,10 +176,7 @@ def releasing_receiver(monkeypatch):
     monkeypatch.setattr(test_agent_histories, "ScriptedReceiver", ReleasingReceiver)
 
 
-SEEDS = range(int(os.environ.get("HISTORIES", "6")))
-
-
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", history_seeds(core=[0], count=6))
 def test_personalised_model_is_whole_ends_in_time_and_returns(seed, serving, connect, authority, tmp_path, monkeypatch):  # noqa: F811
     relay = connect(serving.address, "serving", reading=True)
     PersonalisedHistory(seed, serving, relay, authority, tmp_path, monkeypatch).run()

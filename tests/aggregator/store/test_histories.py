@@ -20,6 +20,7 @@ from aggregator.store.files import Store
 from tests.aggregator.registries.backends import MemoryBackend, MemoryRegistry
 from tests.aggregator.store.cheap_merge import SteppedJobs, merge_steps, skip_rendering
 from tests.aggregator.store.scripted_aggregator import HOSPITALS, Aggregator, Loss, Overlap, skip_slow_parts
+from tests.harness.seeds import FIRST_SEED
 from tests.peers.serving import make_base, policy_for_base
 
 hospitals = st.sampled_from(HOSPITALS)
@@ -136,8 +137,9 @@ def initial_states(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[Aggr
     return states
 
 
-def test_invariants_hold_after_any_history(initial_states, tmp_path):
-    @seed(1)
+@pytest.mark.parametrize("first_seed", sorted({1, FIRST_SEED or 1}))
+def test_invariants_hold_after_any_history(first_seed, initial_states, tmp_path):
+    @seed(first_seed)
     def new_history() -> Histories:
         return Histories(tmp_path / "history", initial_states)
 

@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Iterator
+from itertools import product
 from pathlib import Path
 from typing import NamedTuple
 
@@ -38,6 +39,12 @@ PIXEL_TYPES = {
     "percentiles": {"values": "measured", "percentiles": (1, 99)},
 }
 RESIZE_MODES = ("pad", "crop", "stretch")
+CORE_CELLS = {  # each pixel type, resize mode and unit at least once
+    ("colour", "crop", "image"),
+    ("grey", "pad", "case"),
+    ("window", "stretch", "case"),
+    ("percentiles", "pad", "image"),
+}
 SHAPES = ((61, 37), (40, 95))  # a portrait and a landscape view
 LARGE_SHAPE = (2000, 3000)
 
@@ -76,7 +83,10 @@ def write_view(path, shape, pixel_type):
 
 @pytest.fixture(
     scope="module",
-    params=[(kind, mode, unit) for kind in PIXEL_TYPES for mode in RESIZE_MODES for unit in ("image", "case")],
+    params=[
+        pytest.param(cell, marks=pytest.mark.core if cell in CORE_CELLS else ())
+        for cell in product(PIXEL_TYPES, RESIZE_MODES, ("image", "case"))
+    ],
     ids="-".join,
 )
 def cell(request, tmp_path_factory, large_jpeg) -> Iterator[Cell]:
