@@ -148,7 +148,7 @@ reference: $(READY)     ## the tables of the manual's reference pages, from comm
 bench: $(READY)         ## tables of measured speed; asserts nothing
 	$(BIN)/python -m bench
 
-bench-gpu: $(READY)     ## the same of trainings, merges and answers on this machine's GPU
+bench-gpu: $(READY)     ## tests this machine's GPU, and reports its speed in out/gpu-report.txt
 	$(BIN)/python -m bench.speed.gpu
 
 format: $(READY)
