@@ -1,6 +1,7 @@
 """The inference table of `bench.speed.gpu`: `predict` and `serve`, beside the graph and the decoders alone."""
 
 import json
+import re
 import subprocess
 import sys
 import time
@@ -17,11 +18,11 @@ from PIL import Image
 
 from bench.speed.serving import file_request, running_server
 from datavector import simulate
-from datavector.data import decode_files
+from datavector.data.parallel_decode import iter_decoded
 from datavector.inference.predict import Model
 from datavector.release import PIXELS
 from datavector.release.graph.load import load_graph
-from datavector.release.graph.onnx_session import CPU, GPU_PROVIDERS
+from datavector.release.graph.onnx_session import CPU, CUDA, GPU_PROVIDERS
 from datavector.release.graph.subgraph import split_at_pixels
 from datavector.utils.console import print_line
 from datavector.utils.cpu_memory import available_cores
@@ -31,6 +32,7 @@ from datavector_trials.demo.images.synthetic import ImageGroup, equal_shares, ge
 SIZE = 224
 FILE_SIZES = (224, 1024)  # of the JPEG files, in pixels
 IMAGES_PER_GROUP = 24
+GPU_BATCH_SIZE = 32  # of ONNX Runtime alone
 CLIENT_COUNTS = (1, 32)
 SECONDS = 2.0  # of each measurement
 MIN_FILES = 16
@@ -41,9 +43,9 @@ def create_release(folder: Path, weights: str | None) -> Path:
     print_line("creating a release")
     shares = equal_shares(LABELS[:2])
     groups = [ImageGroup("train", hospital, IMAGES_PER_GROUP, shares) for hospital in range(3)]
-    groups.append(ImageGroup("test", 0, IMAGES_PER_GROUP, shares))
+    groups.append(ImageGroup("test", 3, IMAGES_PER_GROUP, shares))
     manifest = generate_groups(folder / "images", groups, seed=0, size=SIZE, threads=available_cores())
-    rows = manifest.read_text(encoding="utf-8").replace(",train,east,", ",train,,")  # the reference set
+    rows = re.sub(",(east|west),", ",,", manifest.read_text(encoding="utf-8"))  # the reference set and the test set
     manifest.write_text(rows, encoding="utf-8")
     output = folder / "simulation"
     simulate(manifest, output=output, rows="merged", generations=0, epochs=1, size=SIZE, weights=weights)
@@ -56,19 +58,29 @@ def measure(release: Path, folder: Path) -> tuple[str, dict[str, dict[str, str]]
     model = Model.open(release, None)
     originals = sorted(folder.glob("images/test/*/*.jpg"))
     pixels = np.stack([model.batch_from_file(path).images[0] for path in originals])
-    batch = np.resize(pixels, (model.batch_size, *pixels.shape[1:]))
+    batch = np.resize(pixels, (batch_size(model), *pixels.shape[1:]))
     graph_rate = len(batch) * calls_per_second([lambda: model.session.run(None, {PIXELS: batch})])
     columns = {}
     with running_server(release) as (address, _, _):
         for size in FILE_SIZES:
-            files = write_files(originals, size, max(MIN_FILES, round(SECONDS * graph_rate)), folder / f"{size}-px")
+            files = write_files(
+                originals, size, len(batch) + max(MIN_FILES, round(SECONDS * graph_rate)), folder / f"{size}-px"
+            )
             columns[f"JPEG, {size} px"] = measure_routes(release, model, files, address, graph_rate)
     heading = f"Inference with DINOv2-S at {SIZE} px, which {model.runtime.description}"
-    if model.runtime.is_on_gpu:
+    if is_on_gpu(model):
         difference = difference_from_cpu(release, model, pixels)
         heading += f"\nOperators left on the CPU: {list_cpu_operators(release, batch, folder)}"
         heading += f"\nLargest difference from the CPU's probabilities: {difference:.1e}"
     return heading, columns
+
+
+def is_on_gpu(model: Model) -> bool:
+    return CUDA in model.session.get_providers()
+
+
+def batch_size(model: Model) -> int:
+    return GPU_BATCH_SIZE if is_on_gpu(model) else 1
 
 
 def write_files(originals: Sequence[Path], size: int, count: int, folder: Path) -> list[Path]:
@@ -86,11 +98,12 @@ def measure_routes(
     release: Path, model: Model, files: Sequence[Path], address: str, graph_rate: float
 ) -> dict[str, str]:
     started = time.perf_counter()
-    decoder_rate = sum(1 for _ in decode_files(files, model.input)) / (time.perf_counter() - started)
+    decoded = iter_decoded([(file, 0) for file in files], model.input)
+    decoder_rate = sum(1 for _ in decoded) / (time.perf_counter() - started)
     limit = min(graph_rate, decoder_rate)
-    start_seconds, predict_rate = time_predict(release, files, model.batch_size)
+    start_seconds, predict_rate = time_predict(release, files, batch_size(model))
     cells = {
-        f"ONNX Runtime alone, batch {model.batch_size}, images/s": f"{graph_rate:,.1f}",
+        f"ONNX Runtime alone, batch {batch_size(model)}, images/s": f"{graph_rate:,.1f}",
         "The decoders alone, images/s": f"{decoder_rate:,.1f}",
         "`predict`, s to the first result": f"{start_seconds:.1f}",
         "`predict`, images/s": f"{predict_rate:,.1f}",
@@ -103,7 +116,7 @@ def measure_routes(
     return cells | {"`serve` at most, % of the lower limit": f"{100 * rate / limit:.0f}"}
 
 
-def time_predict(release: Path, files: Sequence[Path], batch_size: int) -> tuple[float, float]:
+def time_predict(release: Path, files: Sequence[Path], first_batch: int) -> tuple[float, float]:
     """Run the command. Return the seconds until its first result, and the images per second after its first batch."""
     command = [sys.executable, "-m", "datavector", "predict", str(release), "--unsigned", *map(str, files)]
     started = time.perf_counter()
@@ -112,7 +125,7 @@ def time_predict(release: Path, files: Sequence[Path], batch_size: int) -> tuple
         times = [time.perf_counter() for _ in process.stdout]
     if process.returncode:
         raise SystemExit("`datavector predict` has failed: see its message above")
-    return times[0] - started, (len(times) - batch_size) / (times[-1] - times[batch_size - 1])
+    return times[0] - started, (len(times) - first_batch) / (times[-1] - times[first_batch - 1])
 
 
 def calls_per_second(clients: Sequence[Callable[[], object]]) -> float:
