@@ -1,8 +1,8 @@
 """Draw the README's chart, from the probabilities that `bench.recorded` keeps.
 
-    python -m bench.chart docs/results.svg DATA/knee DATA/skin-sites-224 --recipe 224px-12-epochs --seeds 0 1 2
+    python -m bench.chart docs/results.svg DATA/skin-sites --recipe 126px-12-epochs
 
-The data sets may be `knee` and `skin-sites-224`. The figures are those of `bench.accuracy`.
+The data sets may be `knee`, and `skin-sites` or `skin-sites-224`. The figures are those of `bench.accuracy`.
 """
 
 from collections.abc import Iterator
@@ -17,8 +17,8 @@ from datavector_trials.simulation.report.results import format_difference
 MERGED = merged_name(1)
 PANELS = {  # the title of each column of `bench.accuracy.score`
     "knee": "Knee X-rays",
-    "skin-sites-224, elsewhere": "Skin, other clinics' patients",
-    "skin-sites-224": "Skin, a clinic's own patients",
+    "skin-sites, elsewhere": "Skin, other clinics' patients",
+    "skin-sites": "Skin, a clinic's own patients",
 }
 BARS = {ALONE: ("Alone", "#a8480b"), MERGED: ("Merged", "#1d5fa8"), POOLED_TRAINING: ("Pooled", "#66727c")}
 CAPTION = "AUROC in %. The bars run from 50, which is guessing, to 100. In brackets are paired 95% intervals."
@@ -73,6 +73,7 @@ def main() -> None:
     parser.add_argument("--seeds", type=int, nargs="+", default=[0], help="default: 0")
     arguments = parser.parse_args()
     columns = average(score_seeds(arguments.data, arguments.recipe, arguments.seeds))
+    columns = {title.replace("skin-sites-224", "skin-sites"): column for title, column in columns.items()}
     arguments.output.write_text("\n".join(draw_chart(columns)) + "\n", encoding="utf-8")
 
 
