@@ -20,7 +20,14 @@ from bench.common.tables import format_columns
 from bench.speed import gpu_inference, gpu_training
 from datavector.errors import DataVectorError
 from datavector.release.graph.onnx_session import REQUIRE_GPU_VARIABLE
-from datavector.training.device import choose_device, find_matching_gpus, list_gpus
+from datavector.training.device import (
+    DRIVER_REMEDY,
+    choose_device,
+    find_gpu_problem,
+    find_matching_gpus,
+    list_gpus,
+    release_gpu_memory,
+)
 from datavector.utils.console import print_line
 from datavector.utils.cpu_memory import available_cores
 from datavector.utils.fs import atomic_write
@@ -36,6 +43,8 @@ def main() -> None:
     parser.add_argument("--no-tests", action="store_true", help="only measure")
     arguments = parser.parse_args()
     started = time.perf_counter()
+    if problem := find_gpu_problem():  # or the CPU would be measured in its place
+        raise SystemExit(f"this machine's GPU is unusable, as {problem}; {DRIVER_REMEDY}")
     device = choose_device("auto")
     report = [describe_machine(device)]
     have_tests_passed = True
@@ -46,9 +55,11 @@ def main() -> None:
         for heading, columns in measure(device, arguments.weights):
             report.append(format_columns(heading, columns))
         report.append(f"All this took {time.perf_counter() - started:.0f} s.")
-    except DataVectorError as error:
-        report.append(f"error: {error}")
-        raise SystemExit(error.exit_code) from error
+    except BaseException as error:
+        report.append(f"FAILED, with {type(error).__name__}: {error}")
+        if isinstance(error, DataVectorError):
+            raise SystemExit(error.exit_code) from error
+        raise
     finally:
         text = "\n\n".join(report)
         with atomic_write(arguments.output) as file:
@@ -74,7 +85,7 @@ def run_tests(device: torch.device) -> tuple[bool, str]:
     result = subprocess.run(command, cwd=ROOT, env=environment, stdout=subprocess.PIPE, text=True, check=False)
     print(result.stdout)
     last_line = result.stdout.strip().rpartition("\n")[2]
-    return result.returncode == 0, f"tests/gpu: {last_line}"
+    return result.returncode == 0, f"tests/gpu{' on the emulator' if device.type == 'cpu' else ''}: {last_line}"
 
 
 def measure(device: torch.device, weights: str | None) -> Iterator[tuple[str, Mapping[str, Mapping[str, str]]]]:
@@ -83,6 +94,7 @@ def measure(device: torch.device, weights: str | None) -> Iterator[tuple[str, Ma
         os.environ[REQUIRE_GPU_VARIABLE] = "1"  # or the CPU would answer for a failed GPU
     with tempfile.TemporaryDirectory(prefix="dv-bench-") as folder:
         yield gpu_training.measure(Path(folder), device)
+        release_gpu_memory()
         yield gpu_inference.measure(gpu_inference.create_release(Path(folder), weights), Path(folder))
 
 

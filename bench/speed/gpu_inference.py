@@ -107,17 +107,18 @@ def measure_routes(
         "The decoders alone, images/s": f"{decoder_rate:,.1f}",
         "`predict`, s to the first result": f"{start_seconds:.1f}",
         "`predict`, images/s": f"{predict_rate:,.1f}",
-        "`predict`, % of the lower limit": f"{100 * predict_rate / limit:.0f}",
+        "`predict`, % of the slower limit": f"{100 * predict_rate / limit:.0f}",
     }
+    serve_rates = {}
     for clients in CLIENT_COUNTS:
         requests = [file_request(address, file.read_bytes()) for file in islice(cycle(files), clients)]
-        rate = calls_per_second(requests)
-        cells[f"`serve` with {clients} at once, images/s"] = f"{rate:,.1f}"
-    return cells | {"`serve` at most, % of the lower limit": f"{100 * rate / limit:.0f}"}
+        serve_rates[clients] = calls_per_second(requests)
+    cells |= {f"`serve` with {clients} at once, images/s": f"{rate:,.1f}" for clients, rate in serve_rates.items()}
+    return cells | {"`serve` at best, % of the slower limit": f"{100 * max(serve_rates.values()) / limit:.0f}"}
 
 
-def time_predict(release: Path, files: Sequence[Path], first_batch: int) -> tuple[float, float]:
-    """Run the command. Return the seconds until its first result, and the images per second after its first batch."""
+def time_predict(release: Path, files: Sequence[Path], warm_up: int) -> tuple[float, float]:
+    """Run the command. Return the seconds until its first result, and the images per second after the first ones."""
     command = [sys.executable, "-m", "datavector", "predict", str(release), "--unsigned", *map(str, files)]
     started = time.perf_counter()
     with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
@@ -125,7 +126,7 @@ def time_predict(release: Path, files: Sequence[Path], first_batch: int) -> tupl
         times = [time.perf_counter() for _ in process.stdout]
     if process.returncode:
         raise SystemExit("`datavector predict` has failed: see its message above")
-    return times[0] - started, (len(times) - first_batch) / (times[-1] - times[first_batch - 1])
+    return times[0] - started, (len(times) - warm_up) / (times[-1] - times[warm_up - 1])
 
 
 def calls_per_second(clients: Sequence[Callable[[], object]]) -> float:

@@ -86,7 +86,7 @@ def peak_gpu_bytes() -> int:
 
 
 def plain_training_rate(base: BaseModelFolder, images: DecodedImages, device: torch.device) -> float:
-    """Images per second of a warm loop with all images on the device, and without augmentation or clipping."""
+    """Images per second of a warm loop, with all images on the device, and nothing for accuracy or determinism."""
     network = build_model(base)
     set_training_mode(network)
     move_model(network, device)
