@@ -4,6 +4,8 @@ A vector is roughly a sum of its training images' gradients. After whitening the
 gradient has a positive inner product with it. Matrices are whitened with K-FAC (arXiv 1503.05671). The attacker needs
 the shared head, which is public, and some other labelled images.
 
+It runs on the GPU, and at 224 px needs an estimated 10 GB there. `CUDA_VISIBLE_DEVICES=` chooses the CPU.
+
 All constants but the larger dampings were chosen on vectors without noise, of 200 knee X-rays at 70 px.
 """
 
@@ -127,6 +129,8 @@ class GradientAttack:
         """Yield the gradients of the true class's margin, batch by batch."""
         has_bfloat16 = self.device.type == "cpu" and torch.cpu.get_capabilities().get("avx512_bf16")
         dtype = training_dtype(self.device, self.base, "bfloat16" if has_bfloat16 else "auto")
+        if dtype is torch.float16:  # Unscaled gradients would underflow, and so weaken the attack.
+            dtype = torch.float32
         for batch in torch.split(torch.arange(len(images)), BATCH_VIEWS // views):
             pixels = self._draw_views(images.images[batch], views).requires_grad_()
             with (
