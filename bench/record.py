@@ -1,4 +1,4 @@
-"""Simulate the README's table for some data sets and seeds, and keep the probabilities as `bench.recorded` does.
+"""Simulate the rows of the README's table for some data sets and seeds, and record them as `bench.recorded` does.
 
     python -m bench.record DATA/knee DATA/skin-sites-224 --seeds 0 1 2
 
@@ -90,9 +90,7 @@ def main() -> None:
     parser.add_argument("--size", type=int, default=224, help="in pixels; default: %(default)s")
     parser.add_argument("--epochs", type=int, default=DEFAULT_RECIPE.epochs, help="default: %(default)s")
     parser.add_argument("--output", type=Path, default=Path("out/simulations"), help="default: %(default)s")
-    parser.add_argument(
-        "--jobs", type=int, default=max(1, available_cores() // 2), help="simulations at once; default: %(default)s"
-    )
+    parser.add_argument("--jobs", type=int, default=2, help="simulations at once, on one GPU; default: %(default)s")
     arguments = parser.parse_args()
     for data in arguments.data:
         if data.name.partition("-")[0] not in FLIPS or not (data / "manifest.csv").is_file():

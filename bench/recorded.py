@@ -85,6 +85,8 @@ class Recording:
 
     @classmethod
     def load(cls, data: Path, recipe: str | None) -> Recording:
+        if not (data / "manifest.csv").is_file():
+            raise SystemExit(f"{data} has no manifest.csv; build the data set with `python -m bench.datasets`")
         folder = _recipe_folder(data, recipe)
         rows = [{"patient": row["file"], **row} for row in read_table(data / "manifest.csv")]
         samples = [row for row in rows if row["split"] == "test"]
