@@ -23,7 +23,10 @@ TAR_MAGIC = b"ustar"  # until 2017, as in torchvision's first ImageNet weights
 TAR_MAGIC_OFFSET = 257
 COPY_AGAIN = "download or copy it again"
 SAVE_STATE_DICT = "save the weights with torch.save(model.state_dict(), FILE), or as .safetensors"
-SAVE_AGAIN = "if you trust it, open it with torch.load(FILE, weights_only=False), and torch.save only its state dict"
+SAVE_AGAIN = (
+    "ask its author for a .safetensors file. Only if you trust it with running any code, open it with "
+    "torch.load(FILE, weights_only=False), and torch.save its state dict"
+)
 
 
 @dataclass(frozen=True)

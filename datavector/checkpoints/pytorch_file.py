@@ -1,7 +1,7 @@
 """Read a file of `torch.save` with `torch.load(weights_only=True)`, which executes none of its code.
 
-That loader rejects a whole file for one `argparse.Namespace` or NumPy value beside the weights. So every class and
-function that it does not know is replaced by a *stand-in*, which only holds data. Nothing is imported for it.
+That loader rejects a whole file for one `argparse.Namespace` or NumPy value beside the weights. So the classes and
+functions that it does not know are replaced by *stand-ins*, which only hold data. Nothing is imported for them.
 """
 
 import pickletools
