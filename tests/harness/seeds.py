@@ -1,7 +1,7 @@
 """The seeds of the random histories.
 
-HISTORIES=500 runs that many, and FIRST_SEED=7000 begins them at that seed. `.ci/full` draws a new FIRST_SEED for each
-run. To repeat a test whose ID ends in `[7003]`, give pytest that ID, with FIRST_SEED=7003.
+Beside the fixed seeds, HISTORIES=500 runs that many from FIRST_SEED on. `.ci/full` draws a new FIRST_SEED for each run.
+To repeat a test whose ID ends in `[7003]`, give pytest that ID, with FIRST_SEED=7003.
 """
 
 import os
