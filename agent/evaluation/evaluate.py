@@ -4,7 +4,7 @@ The release is compared with the base model and with the own model.
 """
 
 import tempfile
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -227,11 +227,13 @@ def run_release(
     case_key_images: list[NDArray[np.int64]] = []
     first_image = 0
     with progress(f"running {model.version}") as on_progress:
-        for index, output in enumerate(_run_samples(model, images)):
+        for index, record in enumerate(images.records):
+            pixels = images.images[first_image : first_image + len(record.image_refs)].numpy()
+            output = model.run(*model.batch_from_pixels(pixels))
             model.require_numbers(output)
             if model.classes.is_case_level:
                 case_key_images.append(first_image + output[IMAGE_WEIGHTS].argmax(axis=0))
-                first_image += len(output[IMAGE_WEIGHTS])
+            first_image += len(pixels)
             probabilities[index] = output["probabilities"][0]
             if is_ood is not None:
                 is_ood[index] = model.is_ood(output)
@@ -240,17 +242,6 @@ def run_release(
     # For a multi-label model, the absent and the present class of a finding have the same key image.
     key_images = np.repeat(case_key_images, 2 if model.is_multilabel else 1, axis=1) if case_key_images else None
     return logits, is_ood, key_images
-
-
-def _run_samples(model: Model, images: DecodedImages) -> Iterator[Mapping[str, FloatArray]]:
-    """Yield the outputs for each image, or for each case."""
-    if model.classes.is_case_level:
-        case_ends = np.cumsum([len(record.image_refs) for record in images.records])
-        for case in np.split(images.images.numpy(), case_ends)[:-1]:
-            yield model.run(*model.batch_from_pixels(case))
-        return
-    for start in range(0, len(images), model.batch_size):
-        yield from model.run_each(images.images[start : start + model.batch_size].numpy())
 
 
 def _to_logits(probabilities: FloatArray, *, is_multilabel: bool) -> FloatArray:

@@ -33,8 +33,8 @@ from datavector.base_creation.create_base import create_base
 from datavector.training.device import CPU
 from datavector.training.precision import training_dtype
 from datavector.training.settings import TrainSettings
-from datavector.training.step import forward_logits
 from datavector.training.train import train
+from datavector.training.trainer import forward_logits
 
 STEPS = 12
 WARM_UP_STEPS = 3

@@ -42,7 +42,6 @@ from datavector.data.io.formats import extension as extension
 from datavector.data.io.formats import lacks_extension as lacks_extension
 from datavector.data.io.resize import to_graph_input as to_graph_input
 from datavector.data.notes import Note as Note
-from datavector.data.parallel_decode import decode_files as decode_files
 from datavector.data.preprocess import read_image_pixels as read_image_pixels
 from datavector.data.records import MANIFEST_FILE as MANIFEST_FILE
 from datavector.data.records import CellMeaning as CellMeaning

@@ -4,7 +4,7 @@ Tests: tests/datavector/data/test_decoded_cache.py.
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from itertools import islice
@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 from datavector.artifacts.base_model import Input
 from datavector.data.decode import MAX_IMAGE_PIXELS
 from datavector.data.input_errors import DecodeFailure
-from datavector.data.preprocess import read_image_pixels, read_pixels
+from datavector.data.preprocess import read_pixels
 from datavector.data.records import ImageRef
 from datavector.errors import UnreadableData
 from datavector.utils.console import ProgressCallback
@@ -84,21 +84,6 @@ def iter_decoded(image_refs: Sequence[ImageRef], input: Input) -> Iterator[NDArr
                 refs_by_file[image_ref[0]].append(image_ref)
             results = dict(zip(refs_by_file, map(iter, pool.map(load, refs_by_file.values())), strict=True))
             yield from (next(results[path]) for path, _ in batch)
-
-
-def decode_files(paths: Iterable[Path], input: Input) -> Iterator[NDArray[np.uint8] | Exception]:
-    """Yield the pixels of each single-image file, or any error, while all cores decode the next files."""
-    budget = _PixelBudget(MAX_IMAGE_PIXELS)
-
-    def load(path: Path) -> NDArray[np.uint8] | Exception:
-        try:
-            with budget.reservation() as reserve:
-                return read_image_pixels(path, 0, input, reserve=reserve)
-        except Exception as error:  # such as too little memory for a huge image
-            return error
-
-    with ThreadPoolExecutor(available_cores()) as pool:
-        yield from pool.map(load, paths, buffersize=DECODE_BATCH_SIZE)
 
 
 class _PixelBudget:

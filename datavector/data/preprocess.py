@@ -33,11 +33,9 @@ def read_pixels(
         yield image if isinstance(image, UnreadableData) else to_network_input(image, input)
 
 
-def read_image_pixels(
-    path: Path, frame: int, input: Input, *, reserve: ReserveMemory = lambda _: None
-) -> NDArray[np.uint8]:
+def read_image_pixels(path: Path, frame: int, input: Input) -> NDArray[np.uint8]:
     """Return the result of `read_pixels` for one image, or raise its UnreadableData."""
-    (pixels,) = read_pixels([(path, frame)], input, reserve=reserve)
+    (pixels,) = read_pixels([(path, frame)], input)
     if isinstance(pixels, UnreadableData):
         raise pixels
     return pixels

@@ -11,7 +11,6 @@ import io
 import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import batched, repeat
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -24,7 +23,6 @@ from datavector.artifacts.safetensors_io import FloatArray
 from datavector.data import (
     ImageDataset,
     StudyInspection,
-    decode_files,
     group_paths_by_case,
     inspect_files,
     read_image_pixels,
@@ -68,8 +66,6 @@ from datavector.release.lineage import (
     thresholds,
 )
 from datavector.release.signature import Trust, read_signature
-
-GPU_BATCH_SIZE = 32
 
 Thresholds = Mapping[str, Mapping[str, float]]
 
@@ -219,16 +215,6 @@ class Model:
         """
         return dict(zip(self.outputs, self.runtime.run({tensor: images}), strict=True))
 
-    @property
-    def batch_size(self) -> int:
-        """The number of unrelated images to run at once. At the default size, a CPU gains little from a batch."""
-        return GPU_BATCH_SIZE if self.runtime.is_on_gpu else 1
-
-    def run_each(self, pixels: NDArray[np.uint8]) -> list[dict[str, FloatArray]]:
-        """Run an image-level model on a batch as for `batch_from_pixels`, and return each image's outputs."""
-        outputs = self.run(*self.batch_from_pixels(pixels))
-        return [{name: rows[index : index + 1] for name, rows in outputs.items()} for index in range(len(pixels))]
-
     def require_numbers(self, outputs: Mapping[str, FloatArray]) -> None:
         """Raise ReleaseError for NaN, which reaches no threshold, and so would rule every class out."""
         if any(np.isnan(values).any() for values in outputs.values()):
@@ -335,11 +321,12 @@ def predict_with_model(
     model: Model, images: Sequence[Path], prevalence: Prevalence | None, series: str
 ) -> Iterator[RawPrediction | FailedPrediction]:
     """Classify image files with a loaded release, lazily. `series` is the SeriesDescription to select in each case."""
-    predictions: Iterator[RawPrediction | FailedPrediction]
     if model.classes.is_case_level:
         predictions = (_classify_case(model, case, series) for case in group_paths_by_case(images))
     else:
-        predictions = _classify_images(model, list(images))  # a script may pass `Path.glob`'s iterator
+        images = list(images)  # read twice, and a script may pass `Path.glob`'s iterator
+        inspection = inspect_files(images)  # together, because only its series shows some scouts, and gaps
+        predictions = (_classify(model, image, inspection) for image in images)
     return (
         prediction if "error" in prediction else adjust_for_prevalence(prediction, model, prevalence)
         for prediction in predictions
@@ -399,34 +386,10 @@ def _read_file(release: Path, name: str, digests: Mapping[str, str]) -> bytes:
     return content
 
 
-def _classify_images(model: Model, images: Sequence[Path]) -> Iterator[RawPrediction | FailedPrediction]:
-    inspection = inspect_files(images)  # together, because only its series shows some scouts, and gaps
-    batches = batched(decode_files(images, model.input), model.batch_size, strict=False)
-    all_outputs = (outputs for batch in batches for outputs in _run_readable(model, batch))
-    for image, outputs in zip(images, all_outputs, strict=True):
-        yield _classify(model, image, outputs, inspection)
-
-
-def _run_readable(
-    model: Model, batch: Sequence[NDArray[np.uint8] | Exception]
-) -> list[Mapping[str, FloatArray] | Exception]:
-    """Return each image's outputs, or the error of its decoding or of the run."""
-    readable = [pixels for pixels in batch if not isinstance(pixels, Exception)]
-    outputs: Iterator[Mapping[str, FloatArray] | Exception]
-    try:
-        outputs = iter(model.run_each(np.stack(readable)) if readable else ())
-    except Exception as error:  # ONNX Runtime's exceptions have no narrower base class
-        outputs = repeat(error)
-    return [pixels if isinstance(pixels, Exception) else next(outputs) for pixels in batch]
-
-
-def _classify(
-    model: Model, image: Path, outputs: Mapping[str, FloatArray] | Exception, inspection: StudyInspection
-) -> RawPrediction | FailedPrediction:
+def _classify(model: Model, image: Path, inspection: StudyInspection) -> RawPrediction | FailedPrediction:
     def classify() -> RawPrediction:
-        if isinstance(outputs, Exception):
-            raise outputs
-        return with_warnings(model.to_prediction(outputs), inspection.warnings([image]))
+        prediction = model.to_prediction(model.run(*model.batch_from_file(image)))
+        return with_warnings(prediction, inspection.warnings([image]))
 
     return _catch_errors(image, classify)
 

@@ -58,7 +58,7 @@ def augment_batch(images: torch.Tensor, params: torch.Tensor, mirror: MirrorMode
     if mirror == "both":
         row_y = torch.where(flip_y.unsqueeze(1) < 0, -row_y, row_y)
 
-    grid = _affine_grid(torch.stack([row_x, row_y], dim=1), images.shape[-1])
+    grid = functional.affine_grid(torch.stack([row_x, row_y], dim=1), list(images.shape), align_corners=False)
     warped = functional.grid_sample(images.float(), grid, padding_mode="reflection", align_corners=False)
 
     brightness_factor = (1 + ranges.light * brightness).view(-1, 1, 1, 1)
@@ -66,20 +66,6 @@ def augment_batch(images: torch.Tensor, params: torch.Tensor, mirror: MirrorMode
     brightened = (warped * brightness_factor).clamp(0, 255)
     mean = brightened.mean(dim=(1, 2, 3), keepdim=True)
     return (mean + (brightened - mean) * contrast_factor).clamp(0, 255)
-
-
-def _affine_grid(matrices: torch.Tensor, size: int) -> torch.Tensor:
-    """Compute `functional.affine_grid` for square images, without its copy from the host, which no CUDA graph can hold.
-
-    Args:
-        matrices: `(num_images, 2, 3)`.
-
-    Returns:
-        For each output pixel, its x and y in the input: `(num_images, size, size, 2)`.
-    """
-    centres = torch.linspace(1 / size - 1, 1 - 1 / size, size, device=matrices.device)
-    x_factors, y_factors, offsets = matrices[:, None, None].unbind(dim=-1)
-    return (centres.view(1, size, 1) * x_factors + offsets) + centres.view(size, 1, 1) * y_factors
 
 
 def derive_seed(*parts: object) -> int:

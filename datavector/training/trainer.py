@@ -5,8 +5,7 @@ that is interrupted at any step and resumed therefore produces bit-identical wei
 
 A sample is one image or one case. The images of a case are stored consecutively.
 
-`train` calls `fit`, directly or in each process of `distributed`, and then records the result. The arithmetic of a step
-is in `step`.
+`train` calls `fit`, directly or in each process of `distributed`, and then records the result.
 
 Tests: tests/datavector/training/test_train.py, tests/datavector/training/test_full_fine_tuning.py.
 """
@@ -17,7 +16,6 @@ import math
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import nullcontext
 from dataclasses import asdict, dataclass, field, replace
 from functools import cached_property, partial
 from itertools import accumulate
@@ -27,23 +25,25 @@ from typing import IO, Any
 import numpy as np
 import torch
 from torch import distributed, nn
+from torch.amp.grad_scaler import GradScaler
+from torch.nn import functional
+from torch.utils.checkpoint import checkpoint as recompute_in_backward
 
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.safetensors_io import write_tensors
-from datavector.backbones.factory import export_tensors, set_training_mode
+from datavector.backbones.factory import build_model, export_tensors, log_mean_exp_pool, preprocess, set_training_mode
 from datavector.errors import ArtifactError, DataVectorError, Interrupted
 from datavector.evaluation.classification import Confusion, accuracy, balanced_accuracy
 from datavector.head.case_pooling import CaseSizes
-from datavector.labels import count_labels, keep_classes
-from datavector.training.augment import derive_seed, sample_augmentation_params
+from datavector.labels import UNKNOWN, count_labels, keep_classes
+from datavector.training.augment import augment_batch, derive_seed, sample_augmentation_params
 from datavector.training.cpu_allocator import reuse_freed_memory
-from datavector.training.cuda_graph import is_capturable, replayed
 from datavector.training.determinism import deterministic_kernels, forked_generators, seed_generators
-from datavector.training.device import is_out_of_host_memory, to_device, translate_device_errors
+from datavector.training.device import is_out_of_host_memory, move_model, to_device, translate_device_errors
 from datavector.training.inference import run_inference
-from datavector.training.lr_schedule import Batch, BatchSchedule
+from datavector.training.lr_schedule import Batch, BatchSchedule, parameter_groups
+from datavector.training.precision import autocast, training_dtype
 from datavector.training.settings import TrainSettings
-from datavector.training.step import MicroBatch, StepFunction, TrainingStep, masked_cross_entropy
 from datavector.utils.console import ProgressCallback
 from datavector.utils.fs import atomic_write, canonical_json, sha256_file
 from datavector.utils.paths import exists
@@ -60,9 +60,13 @@ LARGE_CHECKPOINT_INTERVAL_SECONDS = 60.0
 
 # Approximate number of images per forward pass when a batch of cases is split for gradient accumulation.
 MICRO_BATCH_IMAGES = 64
+MAX_IMAGES_IN_GRAPH = 16  # Training on cases keeps the activations of at most this many images.
 # In float16, a step whose scaled gradients overflow is skipped, and the scale is halved. The first steps are repeated
 # instead, or a short training could consist of skipped steps alone. Finding that out makes the host wait for the GPU.
 LOSS_SCALE_CALIBRATION_STEPS = 10
+# Pseudo-count that keeps the log prior of an absent class finite. It must stay tiny: with 0.5, training suppresses
+# absent classes, and the merged model drops from 0.758 to 0.676 under label skew.
+PRIOR_PSEUDO_COUNT = 1e-9
 
 
 @dataclass(frozen=True)
@@ -254,16 +258,11 @@ def fit(
     """
     trainer = _Trainer(run, checkpoint_key, context)
     trainer.restore_checkpoint()
-    with (
-        deterministic_kernels(trainer.model, context.device),
-        forked_generators(context.device),
-        reuse_freed_memory(),
-        replayed(trainer.step) if trainer.can_replay else nullcontext(trainer.step) as step,
-    ):
+    with deterministic_kernels(trainer.model, context.device), forked_generators(context.device), reuse_freed_memory():
         while trainer.state.epoch < run.settings.epochs:
             for batch in trainer.begin_epoch():
                 trainer.raise_if_stopped(stop)
-                while not trainer.try_step(step, batch):
+                while not trainer.try_step(batch):
                     continue
                 on_step(trainer.global_step, trainer.schedule.total_steps)
             report = trainer.evaluate_epoch()
@@ -283,16 +282,20 @@ class _Trainer:
         self.schedule = run.schedule
         self.device = context.device
 
-        self.step = TrainingStep(run.base, self.settings, run.labels, self.device, context.all_reduce_mean)
-        self.model = self.step.model
+        self.model = build_model(run.base)
+        move_model(self.model, self.device)
+        self.param_groups = parameter_groups(self.model, run.base, self.settings.weight_decay)
+        self.optimizer = torch.optim.AdamW(
+            [{"params": group.parameters, "weight_decay": group.weight_decay} for group in self.param_groups],
+            lr=self.settings.learning_rate,
+            fused=True,
+        )
+        self.trainable_params = [param for group in self.param_groups for param in group.parameters]
+        self.dtype = training_dtype(self.device, run.base, self.settings.precision)
+        self.grad_scaler = GradScaler(self.device.type, enabled=self.dtype is torch.float16)
+        self.log_prior = class_log_prior(run.labels, len(run.base.classes)).to(self.device)
         self.state = TrainingState()
         self.checkpoint_time = time.monotonic()
-
-    @property
-    def can_replay(self) -> bool:
-        """Whether a CUDA graph can hold the step. Cases change its shapes, and several ranks wait for each other."""
-        is_single_gpu = self.device.type == "cuda" and self.context.world_size == 1
-        return is_single_gpu and not self.run.case_sizes and is_capturable(self.model)
 
     @property
     def global_step(self) -> int:
@@ -320,7 +323,7 @@ class _Trainer:
         state.add_losses(self.losses)
         if not math.isfinite(state.loss):
             remedy = "lower learning_rate and train again"
-            if self.step.dtype is torch.float16:
+            if self.dtype is torch.float16:
                 remedy = f"the network may overflow in float16: set training.precision = 'float32'; else {remedy}"
             raise ArtifactError(f"training diverged in epoch {state.epoch + 1}", remedy=remedy)
 
@@ -361,8 +364,8 @@ class _Trainer:
         state_dict = self.model.state_dict()
         state_dict.update(checkpoint["network"])
         self.model.load_state_dict(state_dict)
-        self.step.optimizer.load_state_dict(checkpoint["optimizer"])
-        self.step.grad_scaler.load_state_dict(checkpoint["scaler"])
+        self.optimizer.load_state_dict(checkpoint["optimizer"])
+        self.grad_scaler.load_state_dict(checkpoint["scaler"])
         self.state = TrainingState(**checkpoint["progress"])
 
     def _save_epoch(self, *, is_best: bool) -> None:
@@ -381,35 +384,50 @@ class _Trainer:
             "key": self.checkpoint_key,
             "progress": asdict(self.state),
             "network": {name: tensor for name, tensor in self.model.state_dict().items() if base.is_trainable(name)},
-            "optimizer": self.step.optimizer.state_dict(),
-            "scaler": self.step.grad_scaler.state_dict(),
+            "optimizer": self.optimizer.state_dict(),
+            "scaler": self.grad_scaler.state_dict(),
         }
         with atomic_write(self.run.folder / CHECKPOINT_FILE, mode=0o600) as file:
             torch_save(checkpoint, file)
         self.checkpoint_time = time.monotonic()
 
-    def try_step(self, step: StepFunction, batch: Batch) -> bool:
+    def try_step(self, batch: Batch) -> bool:
         """Take one optimizer step on a global batch. Return False if it was skipped, and is to be repeated."""
+        is_calibrating = self.global_step < LOSS_SCALE_CALIBRATION_STEPS
+        scale = self.grad_scaler.get_scale() if is_calibrating else 1  # Also 1 unless training is in float16.
         run = self.run
         context = self.context
-        grad_scaler = self.step.grad_scaler
-        is_calibrating = self.global_step < LOSS_SCALE_CALIBRATION_STEPS
-        scale = grad_scaler.get_scale() if is_calibrating else 1  # Also 1 unless training is in float16.
-
-        local_batch = batch.indices[context.rank :: context.world_size]
-        micro_batches = [
-            _load_batch(run, indices, batch.data_pass, self.device)
-            for indices in _micro_batches(local_batch, run.case_sizes)
-        ]
-        learning_rate = torch.full((), self.schedule.learning_rate(self.global_step), device=self.device)
+        lr = self.schedule.learning_rate(self.global_step)
+        for optimizer_group, group in zip(self.optimizer.param_groups, self.param_groups, strict=True):
+            optimizer_group["lr"] = lr * group.lr_scale
         seed = derive_seed(self.settings.seed, "step", self.state.epoch, self.state.step, context.rank)
         seed_generators(seed, self.device)  # For dropout and patch dropout.
-        loss = step(micro_batches, learning_rate)
+        self.optimizer.zero_grad(set_to_none=True)
 
-        if scale > 1 and grad_scaler.get_scale() < scale:  # The gradients have overflowed.
+        local_batch = batch.indices[context.rank :: context.world_size]
+        num_labels = (run.labels[local_batch] != UNKNOWN).sum()
+        loss = torch.zeros((), device=self.device)
+        num_images = 0
+        for indices in _micro_batches(local_batch, run.case_sizes):
+            images, case_sizes = _load_batch(run, indices, batch.data_pass, self.device)
+            logits = forward_logits(self.model, run.base, images, case_sizes, self.dtype)
+            labels = to_device(run.labels[indices], self.device)
+            micro_loss = masked_cross_entropy(logits + self.log_prior, labels, num_labels)
+            self.grad_scaler.scale(micro_loss).backward()  # type: ignore[no-untyped-call]
+            loss += micro_loss.detach()
+            num_images += context.world_size * len(images)
+
+        gradients = [param.grad for param in self.trainable_params if param.grad is not None]
+        context.all_reduce_mean([loss, *gradients])
+        if run.base.recipe.max_gradient_norm:
+            self.grad_scaler.unscale_(self.optimizer)
+            nn.utils.clip_grad_norm_(self.trainable_params, run.base.recipe.max_gradient_norm)
+        self.grad_scaler.step(self.optimizer)
+        self.grad_scaler.update()
+        if scale > 1 and self.grad_scaler.get_scale() < scale:  # The gradients have overflowed.
             return False
         self.losses.append(loss)
-        self.num_images += context.world_size * sum(len(micro_batch.images) for micro_batch in micro_batches)
+        self.num_images += num_images
         self.state.step += 1
         return True
 
@@ -434,14 +452,45 @@ class _Trainer:
         else:
             images = run.val_images[start:end]
         outputs = run_inference(
-            self.model, run.base, images, case_sizes=case_sizes[start:end], device=self.device, dtype=self.step.dtype
+            self.model, run.base, images, case_sizes=case_sizes[start:end], device=self.device, dtype=self.dtype
         )
         outputs = replace(outputs, logits=context.all_gather_rows(outputs.logits, start, num_samples))
 
         is_trained_class = count_labels(run.labels.numpy(), num_classes) > 0
         labels = torch.from_numpy(keep_classes(run.val_labels.numpy(), is_trained_class))
-        loss = masked_cross_entropy(outputs.logits + self.step.log_prior.cpu(), labels)
+        loss = masked_cross_entropy(outputs.logits + self.log_prior.cpu(), labels)
         return outputs.confusion(run.val_labels), float(loss)
+
+
+# --- Model -------------------------------------------------------------------------------------------------------
+
+
+def forward_logits(
+    model: nn.Module, base: BaseModelFolder, images: torch.Tensor, case_sizes: CaseSizes, dtype: torch.dtype
+) -> torch.Tensor:
+    """Run a forward pass under autocast and pool the image logits of each case.
+
+    Returns:
+        float32 logits `(num_samples, num_classes)`.
+    """
+
+    def forward(chunk: torch.Tensor) -> torch.Tensor:
+        with autocast(images.device, dtype):
+            chunk_logits: torch.Tensor = model(preprocess(chunk, base.input))
+        return chunk_logits.float()
+
+    if not case_sizes:
+        return forward(images)
+    if len(images) > MAX_IMAGES_IN_GRAPH:
+        # Activation checkpointing: the backward pass recomputes one chunk at a time, whatever the size of a case.
+        chunks = torch.split(images, MAX_IMAGES_IN_GRAPH)
+        logits = torch.cat([recompute_in_backward(forward, chunk, use_reentrant=False) for chunk in chunks])
+    else:
+        logits = forward(images)
+    if base.classes.is_multilabel:
+        # Multi-label columns are (absent, present) pairs. Pool the log-odds of each pair, not the raw logits.
+        logits = logits - logits[:, ::2].repeat_interleave(2, dim=1)
+    return torch.cat([log_mean_exp_pool(case_logits) for case_logits in torch.split(logits, list(case_sizes))])
 
 
 # --- Batches -----------------------------------------------------------------------------------------------------
@@ -457,8 +506,14 @@ def _micro_batches(indices: Sequence[int], case_sizes: CaseSizes) -> Iterator[Se
         yield split.tolist()
 
 
-def _load_batch(run: TrainingRun, indices: Sequence[int], data_pass: int, device: torch.device) -> MicroBatch:
-    """Move the given samples to the device, with the parameters of their augmentation."""
+def _load_batch(
+    run: TrainingRun, indices: Sequence[int], data_pass: int, device: torch.device
+) -> tuple[torch.Tensor, CaseSizes]:
+    """Move the images of the given samples to the device and augment them.
+
+    Returns:
+        The images, and the number of images in each case (empty without cases).
+    """
     case_sizes: CaseSizes = ()
     if run.case_sizes:
         offsets = run.case_offsets
@@ -466,15 +521,46 @@ def _load_batch(run: TrainingRun, indices: Sequence[int], data_pass: int, device
         images = torch.cat([run.images[offsets[index] : offsets[index + 1]] for index in indices])
     else:
         images = run.images.index_select(0, torch.as_tensor(indices))  # five times as fast as indexing
+    images = to_device(images, device)
 
     params = sample_augmentation_params(run.settings.seed, data_pass, indices)
     if case_sizes:  # All images of a case get the same transform.
         params = params.repeat_interleave(torch.tensor(case_sizes), dim=0)
-    labels = run.labels[indices]
-    return MicroBatch(to_device(images, device), to_device(params, device), to_device(labels, device), case_sizes)
+    augmented = augment_batch(images, to_device(params, device), run.base.input.mirror, run.base.recipe.augmentation)
+    return augmented, case_sizes
 
 
-# --- Model selection ---------------------------------------------------------------------------------------------
+# --- Loss and model selection ------------------------------------------------------------------------------------
+
+
+def masked_cross_entropy(
+    logits: torch.Tensor, labels: torch.Tensor, num_labels: torch.Tensor | None = None
+) -> torch.Tensor:
+    """Compute the mean cross-entropy over all labels other than `UNKNOWN`, or 0 if there are none.
+
+    Args:
+        logits: float32 `(num_samples, num_classes)`. Multi-label models have two columns per finding.
+        labels: `(num_samples,)` for multi-class, `(num_samples, num_findings)` for multi-label.
+        num_labels: Denominator of the mean. With gradient accumulation, pass the count for the whole batch.
+    """
+    if labels.ndim != 1:
+        logits = logits.view(-1, 2)
+    if num_labels is None:
+        num_labels = (labels != UNKNOWN).sum()
+    total = functional.cross_entropy(logits, labels.view(-1), ignore_index=UNKNOWN, reduction="sum")
+    return total / num_labels.clamp(min=1)
+
+
+def class_log_prior(labels: torch.Tensor, num_classes: int) -> torch.Tensor:
+    """Compute the log class frequencies for logit adjustment (arXiv 2007.07314).
+
+    Adding them to the logits during training compensates for class imbalance.
+
+    Returns:
+        Finite float32 values `(num_classes,)`.
+    """
+    counts = torch.from_numpy(count_labels(labels.numpy(), num_classes)).double() + PRIOR_PSEUDO_COUNT
+    return (counts / counts.sum()).log().float()
 
 
 def is_significantly_worse(score: float, best_score: float, num_samples: int) -> bool:

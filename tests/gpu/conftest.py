@@ -8,19 +8,16 @@ import pytest
 import torch
 
 from datavector.training.precision import DTYPES
-from datavector.training.settings import Precision, TrainSettings
-from datavector.training.train import train
+from datavector.training.settings import Precision
 from tests.datavector.training.dinov2 import register_tiny_dinov2
 from tests.gpu.emulator import emulated_gpu
 from tests.gpu.monitor import GpuMonitor
 from tests.gpu.run import REAL
-from tests.gpu.samples import NUM_IMAGES, samples
 
 HAS_REAL_GPU = torch.accelerator.is_available()
 EMULATED_MODELS = {"float16": "T4", "bfloat16": "L4"}
 
 emulated_only = pytest.mark.skipif(HAS_REAL_GPU, reason="the emulator needs a machine without a GPU")
-real_only = pytest.mark.skipif(not torch.cuda.is_available(), reason="the emulator has no memory to measure")
 
 
 @dataclass(frozen=True)
@@ -59,15 +56,3 @@ def gpu(hardware: Hardware) -> Iterator[GpuMonitor]:
         yield monitor
     assert monitor.dtypes
     assert not monitor.cpu_products
-
-
-@pytest.fixture
-def fine_tune(hardware, tmp_path):
-    def run(base, name="run", *, count=NUM_IMAGES, settings=None, **options):
-        batch_size = 64 if base.classes.is_case_level else 16
-        values = {"epochs": 2, "batch_size": batch_size, "precision": hardware.precision, **(settings or {})}
-        return train(
-            base, samples(base, count), samples(base, 9, 2), TrainSettings(**values), tmp_path / name, **options
-        )
-
-    return run

@@ -8,8 +8,6 @@ Tensors report the device `cuda:0`, so torch's own CUDA autocast, derivatives an
 devices, NumPy views of device tensors, CPU generators and non-deterministic operators fail as on a GPU. So do
 float64, as on Apple's, and non-blocking copies to the CPU, which on a GPU would give stale values.
 
-CUDA graphs are recorded and replayed; see tests/gpu/emulated_graph.py.
-
 Not emulated: cuDNN, NCCL, streams, memory limits, speed, and other threads. The emulator uses private interfaces of
 torch, and needs its CUDA build on a machine without a GPU.
 """
@@ -27,7 +25,6 @@ from torch.utils import _foreach_utils, backend_registration
 from torch.utils.checkpoint import GraphExecGroup
 
 from datavector.training import device
-from tests.gpu.emulated_graph import EmulatedGraph, graph_functions
 from tests.gpu.monitor import COPIES, INDEXING, GpuMonitor, is_on_gpu, leaves
 
 aten = torch.ops.aten
@@ -96,13 +93,11 @@ class EmulatedGpu(GpuMonitor):
 
     Attributes:
         generator: The device's own source of random numbers.
-        capture: The graph that is being captured, if any.
     """
 
     def __init__(self) -> None:
         super().__init__()
         self.generator = torch.Generator()
-        self.capture: EmulatedGraph | None = None
 
     def compute(self, func, args, kwargs):
         if torch._C._dispatch_has_kernel_for_dispatch_key(func.name(), COMPOSITE):  # Only in inference mode.
@@ -113,14 +108,9 @@ class EmulatedGpu(GpuMonitor):
         inputs = [leaf for leaf in leaves((*args, *kwargs.values())) if isinstance(leaf, torch.Tensor)]
         _check_devices(func, args, kwargs, inputs)
         _check_determinism(func.overloadpacket.__name__)
-        host_args = _map(_to_host, args)
         host_kwargs = {name: _to_host(value) for name, value in kwargs.items()}
-
-        def kernel():
-            with self._device_random_numbers() if torch.Tag.nondeterministic_seeded in func.tags else nullcontext():
-                return _run_cpu_kernel(func, host_args, host_kwargs)
-
-        result = self.capture.record(kernel, func, args, kwargs) if self.capture else kernel()
+        with self._device_random_numbers() if torch.Tag.nondeterministic_seeded in func.tags else nullcontext():
+            result = _run_cpu_kernel(func, _map(_to_host, args), host_kwargs)
         if kwargs.get("device") == CPU:
             return result
         if torch.Tag.inplace_view in func.tags:  # Such as `unsqueeze_`: the wrapper needs the new shape too.
@@ -263,8 +253,10 @@ def emulated_gpu(model: str = "T4", *, count: int = 1) -> Iterator[EmulatedGpu]:
         else:
             major, minor = CAPABILITIES[model]
             properties = SimpleNamespace(name=f"Emulated {model}", major=major, minor=minor, total_memory=16 << 30)
-            functions = _device_functions(gpu, device_count=count, get_device_properties=properties)
-            stack.enter_context(patch.multiple(torch.cuda, **functions, **graph_functions(gpu)))
+            functions = _device_functions(
+                gpu, device_count=count, get_device_properties=properties, is_current_stream_capturing=False
+            )
+            stack.enter_context(patch.multiple(torch.cuda, **functions))
             stack.enter_context(patch.object(torch.accelerator, "set_device_index", lambda _: None))
             stack.enter_context(patch.object(torch.Tensor, "pin_memory", torch.Tensor.clone))
             stack.callback(torch._C._set_cudnn_enabled, torch._C._get_cudnn_enabled())

@@ -50,7 +50,7 @@ class GpuMonitor(TorchDispatchMode):
                 self.failures -= 1
                 raise torch.OutOfMemoryError(OUT_OF_MEMORY)
             self.dtypes[args[0].dtype] += 1
-        if synchronizes(name, args, kwargs):
+        if _synchronizes(name, args, kwargs):
             self.syncs[_training_caller()] += 1
         return self.compute(func, args, kwargs)
 
@@ -72,7 +72,7 @@ def is_on_gpu(value: object) -> bool:
     return isinstance(device, torch.device) and device.type not in ("cpu", "meta")
 
 
-def synchronizes(name: str, args, kwargs) -> bool:
+def _synchronizes(name: str, args, kwargs) -> bool:
     if name == "_to_copy":
         return is_on_gpu(args[0]) != is_on_gpu(kwargs.get("device", args[0])) and not kwargs.get("non_blocking")
     if name == "copy_":

@@ -2,6 +2,7 @@
 
 import logging
 import threading
+from dataclasses import replace
 from functools import partial
 
 import numpy as np
@@ -9,11 +10,57 @@ import pytest
 import torch
 
 from datavector.backbones.factory import build_model
+from datavector.base_creation.create_base import create_base
+from datavector.data import DecodedImages
 from datavector.errors import ArtifactError, GpuBusy, Interrupted
+from datavector.labels import Classes, multilabel_classes
 from datavector.training import trainer
 from datavector.training.device import CPU, choose_device
 from datavector.training.inference import run_inference
-from tests.gpu.samples import KINDS, make_base, samples
+from datavector.training.settings import TrainSettings
+from datavector.training.train import train
+from tests.datavector.training.dinov2 import ARCHITECTURE
+from tests.datavector.training.samples import CLASSES, noisy_colours
+
+SIZE = 42
+NUM_IMAGES = 16
+FINDINGS = CLASSES[1:]
+KINDS = {
+    "full": {},
+    "multi-label": {"classes": multilabel_classes(FINDINGS)},
+    "case-level": {"classes": Classes(CLASSES, max_images=2)},
+    "multi-label cases": {"classes": multilabel_classes(FINDINGS, max_images=2)},
+    "timm CNN": {"architecture": "timm/test_resnet"},
+    "timm ViT": {"architecture": "timm/test_vit", "model_args": {"depth": 1}, "size": 32},
+    "torchvision": {"architecture": "shufflenet_v2_x0_5", "size": 32},
+}
+
+
+def make_base(folder, kind="full"):
+    options = {"architecture": ARCHITECTURE, "classes": CLASSES, "size": SIZE, **KINDS[kind]}
+    return create_base(folder / "base", weights="random", measured_noise=0, **options)
+
+
+def samples(base, count=NUM_IMAGES, seed=1) -> DecodedImages:
+    """Images with labels of the base model's kind. A case has the same image twice."""
+    images = noisy_colours(count, seed, base.input.size)
+    if base.classes.is_multilabel:
+        images = replace(images, labels=torch.stack([images.labels == 1, images.labels == 2], dim=1).long())
+    if base.classes.is_case_level:
+        images = replace(images, images=images.images.repeat_interleave(2, dim=0), case_sizes=(2,) * count)
+    return images
+
+
+@pytest.fixture
+def fine_tune(hardware, tmp_path):
+    def run(base, name="run", *, count=NUM_IMAGES, settings=None, **options):
+        batch_size = 64 if base.classes.is_case_level else 16
+        values = {"epochs": 2, "batch_size": batch_size, "precision": hardware.precision, **(settings or {})}
+        return train(
+            base, samples(base, count), samples(base, 9, 2), TrainSettings(**values), tmp_path / name, **options
+        )
+
+    return run
 
 
 def stop_after_first_epoch():
@@ -29,7 +76,7 @@ def vector_of(base, result):
         return np.concatenate([(tensors[name] - start.read(name)).ravel() for name in names])
 
 
-@pytest.mark.parametrize("kind", [kind for kind in KINDS if kind != "ResNet"])  # which is slow to emulate
+@pytest.mark.parametrize("kind", KINDS)
 def test_gpu_training_resumes_to_same_weights_and_approximates_cpu_training(gpu, hardware, fine_tune, kind, tmp_path):
     base = make_base(tmp_path, kind)
     if kind == "multi-label cases":  # Avoid activation checkpointing, which is slow to emulate; "case-level" has it.
@@ -109,7 +156,6 @@ def test_float32_trains_a_network_that_overflows_in_float16(gpu, fine_tune, tmp_
 def test_gradient_clipping_uses_unscaled_norm(gpu, fine_tune, tmp_path, monkeypatch):
     norms = []
     clip = torch.nn.utils.clip_grad_norm_
-    monkeypatch.setattr(trainer, "is_capturable", lambda _: False)  # A capture cannot read the norm.
     monkeypatch.setattr(torch.nn.utils, "clip_grad_norm_", lambda *arguments: norms.append(float(clip(*arguments))))
     base = make_base(tmp_path)
     fine_tune(base, settings={"epochs": 1})

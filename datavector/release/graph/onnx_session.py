@@ -140,15 +140,11 @@ class Runtime:
             return f"runs on {CPU}, as the GPU is unusable: {self.gpu_failure}"
         if self._waits_for_gpu:
             return f"runs on {CPU} while the GPU is full: {self._full_gpu_error}"
-        return f"runs on {CUDA if self.is_on_gpu else CPU}"
-
-    @property
-    def is_on_gpu(self) -> bool:
-        return self.session is not self._cpu_session
+        return f"runs on {CPU if self.session is self._cpu_session else CUDA}"
 
     @property
     def _waits_for_gpu(self) -> bool:
-        return bool(self._model) and not self.is_on_gpu
+        return bool(self._model) and self.session is self._cpu_session
 
     @property
     def is_broken(self) -> bool:

@@ -14,7 +14,7 @@ from datavector.backbones.factory import build_model, load_weights
 from datavector.base_creation.warm_start import warm_start_base
 from datavector.labels import UNKNOWN, Classes, multilabel_classes
 from datavector.merge import MergeInput, merge_vector_files
-from datavector.training import step
+from datavector.training import trainer
 from datavector.training.inference import run_inference
 from datavector.training.settings import TrainSettings
 from datavector.training.train import train
@@ -106,13 +106,13 @@ def test_large_case_saves_fewer_activations_and_gets_the_same_gradients(make_bas
         model = build_model(base)
         saved = []
         with torch.autograd.graph.saved_tensors_hooks(lambda x: saved.append(x) or x, lambda x: x):
-            logits = step.forward_logits(model, base, images, (64,), torch.float32)
+            logits = trainer.forward_logits(model, base, images, (64,), torch.float32)
         logits[0, 0].backward()
         activations = sum(tensor.numel() for tensor in saved if tensor.is_floating_point())
         return activations, torch.cat([param.grad.flatten() for param in model.parameters() if param.grad is not None])
 
     saved, gradients = backward()
-    monkeypatch.setattr(step, "MAX_IMAGES_IN_GRAPH", 64)
+    monkeypatch.setattr(trainer, "MAX_IMAGES_IN_GRAPH", 64)
     saved_unchunked, gradients_unchunked = backward()
     assert saved < saved_unchunked / 4
     torch.testing.assert_close(gradients, gradients_unchunked, atol=1e-5, rtol=1e-3)

@@ -21,9 +21,11 @@ from datavector.training import train as training
 from datavector.training import trainer
 from datavector.training.inference import run_inference
 from datavector.training.settings import TrainSettings
-from datavector.training.step import class_log_prior
 from datavector.training.train import train
-from datavector.training.trainer import is_significantly_worse
+from datavector.training.trainer import (
+    class_log_prior,
+    is_significantly_worse,
+)
 from tests.datavector.training.samples import CLASSES, SIZE
 from tests.harness.forking import popen, start
 
@@ -292,7 +294,7 @@ def test_shared_memory_error_advises_shm_size(base, train_set, val_set, tmp_path
     def raise_shm_error(*_, **__):
         raise RuntimeError(message)
 
-    monkeypatch.setattr("datavector.training.step.forward_logits", raise_shm_error)
+    monkeypatch.setattr(trainer, "forward_logits", raise_shm_error)
     with pytest.raises(DataVectorError, match=r"more shared memory than /dev/shm has; .* --shm-size"):
         train(base, train_set, val_set, SETTINGS, tmp_path)
 

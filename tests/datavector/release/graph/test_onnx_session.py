@@ -18,14 +18,12 @@ from onnxruntime.capi.onnxruntime_pybind11_state import Fail, InvalidArgument
 from PIL import Image
 from typer.testing import CliRunner
 
-from agent.evaluation.evaluate import run_release
 from datavector import load_release
 from datavector.apps.serving.model_pool import ModelPool
 from datavector.apps.serving.release_watcher import ReleaseWatcher
 from datavector.commands.main import command_line
-from datavector.data import ImageDataset, ImageRecord
 from datavector.errors import NotReady, ReleaseError, UsageError
-from datavector.inference.predict import Model, predict_with_model
+from datavector.inference.predict import Model
 from datavector.release import MODEL_FILE, OOD_SCORE, PROBES_FILE
 from datavector.release.checksums import hash_files
 from datavector.release.graph.ensemble import Ensemble, Output
@@ -428,36 +426,3 @@ def test_no_fallback_is_silent(gpu, tiny_release, base, image, caplog, caller, s
     gpu.fails_at = stage
     np.testing.assert_equal(compute(), expected)
     assert [record.levelname for record in caplog.records if CPU in record.getMessage()] == ["WARNING"]
-
-
-@pytest.fixture
-def greys(tmp_path: Path) -> list[Path]:
-    """Files for two batches on a GPU, each with another prediction."""
-    files = [tmp_path / f"{number}.png" for number in range(40)]
-    for number, file in enumerate(files):
-        Image.new("RGB", (9, 9), (6 * number,) * 3).save(file)
-    return files
-
-
-def test_predict_runs_batches_on_gpu_and_an_unreadable_file_costs_one_result(gpu, tiny_release, greys):
-    for position in (0, 31, 32):
-        greys[position].write_bytes(b"no image")
-    on_cpu = list(predict_with_model(Model.open(tiny_release, None, use_gpu=False), greys, None, ""))
-    model = Model.open(tiny_release, None)
-    gpu.runs = 0
-    on_gpu = list(predict_with_model(model, greys, None, ""))
-    assert gpu.runs == 2
-    assert [position for position, prediction in enumerate(on_gpu) if "error" in prediction] == [0, 31, 32]
-    for file, actual, expected in zip(greys, on_gpu, on_cpu, strict=True):
-        assert actual["image"] == str(file)
-        assert actual.get("probabilities") == pytest.approx(expected.get("probabilities"), abs=1e-6)
-
-
-def test_evaluation_runs_batches_on_gpu_and_matches_cpu(gpu, tiny_release, greys):
-    model = Model.open(tiny_release, None)
-    images = ImageDataset([ImageRecord(file, (model.labels[0],)) for file in greys], model.classes).decode(model.input)
-    gpu.runs = 0
-    on_gpu, _, _ = run_release(model, images)
-    assert gpu.runs == 2
-    on_cpu, _, _ = run_release(Model.open(tiny_release, None, use_gpu=False), images)
-    np.testing.assert_allclose(on_gpu, on_cpu, atol=1e-5)
