@@ -157,4 +157,5 @@ def assert_documented_client_matches_predict(consortium: Consortium, release: Pa
     prediction = json.loads(predicted.succeed().splitlines()[-1])  # the log comes first
     labels = (release / "labels.txt").read_text().splitlines()
     expected = [probabilities_of(prediction)[label] for label in labels]
-    assert json.loads(process.stdout) == pytest.approx(expected, abs=1e-6)
+    # `predict` runs the graph in two halves, and float32 rounds logits of 25 to 2e-6.
+    assert json.loads(process.stdout) == pytest.approx(expected, abs=2e-5)
