@@ -21,6 +21,9 @@ from datavector.data.index.image_folder import is_hidden_or_system_path as is_hi
 from datavector.data.index.loader import is_image_folder as is_image_folder
 from datavector.data.index.loader import manifest_path as manifest_path
 from datavector.data.index.multilabel import is_no_finding_label as is_no_finding_label
+from datavector.data.index.rows import Consent as Consent
+from datavector.data.index.rows import IndexRow as IndexRow
+from datavector.data.index.rows import Reason as Reason
 from datavector.data.index.spreadsheet import require_manifest_size as require_manifest_size
 from datavector.data.input_errors import SkipNote as SkipNote
 from datavector.data.input_errors import WarningNote as WarningNote

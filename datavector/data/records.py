@@ -69,7 +69,7 @@ class ImageRecord:
     Attributes:
         labels: the class; for multi-label data, one class per finding that is known to be present or absent.
         split: "train", "val", "test", or "" if not assigned yet.
-        group: the patient, or "" if unknown. All images of a group are assigned to the same split.
+        group: the patient's ID as the data list it, or "" if there is none.
         frame: the frame number, starting at 1; 0 requires a single-frame file.
         subgroups: patient attributes from the manifest, such as {"sex": "female"}. Ignored in comparisons.
         study: identifies a case among those of its patient: a study ID from the manifest or DICOM header, or a folder.
@@ -79,6 +79,7 @@ class ImageRecord:
             the series, and for image-level labels.
         ids: one for each image; empty until the record is identified.
         dicom_person: a digest of the person whom the DICOM header names, whatever `group` says; "" if it names none.
+        joint_id: if the patient has several IDs, the lowest of them; otherwise "".
     """
 
     path: Path
@@ -92,6 +93,12 @@ class ImageRecord:
     series_kind: str = field(default="", compare=False)
     ids: tuple[ImageId, ...] = field(default=(), compare=False)
     dicom_person: str = field(default="", compare=False)
+    joint_id: str = field(default="", compare=False)
+
+    @property
+    def patient(self) -> str:
+        """Who this is, for splitting and counting. Without an ID, each study or else each file is a patient."""
+        return self.joint_id or self.group or self.study or str(self.path)
 
     @property
     def image_refs(self) -> tuple[ImageRef, ...]:
@@ -301,7 +308,9 @@ def _with_split(record: ImageRecord, split: str) -> ImageRecord:
     if record.split == split:
         return record
     other_fields = record.group, record.frame, record.subgroups, record.study, record.extra_images, record.series_kind
-    return ImageRecord(record.path, record.labels, split, *other_fields, record.ids, record.dicom_person)
+    return ImageRecord(
+        record.path, record.labels, split, *other_fields, record.ids, record.dicom_person, record.joint_id
+    )
 
 
 def _choose_test_set(

@@ -34,8 +34,9 @@ from datavector.data.input_errors import (
     leading_zeros_problem,
     some_files_missing_problem,
 )
-from datavector.data.io.dicom import DicomInfo, hash_identifier
+from datavector.data.io.dicom import DicomInfo
 from datavector.data.io.formats import VOLUME_EXTENSIONS, extension, is_image, lacks_extension, stem
+from datavector.data.patient_identity import hash_identifier
 from datavector.data.records import ImageRef
 from datavector.labels import UNNAMED_CLASSES, Classes
 from datavector.utils.names import fold_case, normalize_patient_id

@@ -91,8 +91,9 @@ from datavector.data.input_errors import (
     invalid_mark_problem,
     raise_row_problems,
 )
-from datavector.data.io.dicom import DicomInfo, hash_identifier
+from datavector.data.io.dicom import DicomInfo
 from datavector.data.io.formats import IMAGE_EXTENSIONS, VOLUME_EXTENSIONS, supported_extensions
+from datavector.data.patient_identity import hash_identifier
 from datavector.data.records import OTHER_LABELS_KEY, SPLIT_ALIASES, ImageRecord, ManifestOptions
 from datavector.errors import DataError, UnreadableData, UsageError
 from datavector.labels import LABEL_SEPARATOR

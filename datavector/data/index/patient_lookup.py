@@ -22,7 +22,7 @@ from datavector.data.index.refusing_patients import spelling_keys as spelling_ke
 from datavector.data.index.row_rules import column_rules
 from datavector.data.index.spreadsheet import cell_text
 from datavector.data.index.study_dates import narrow_to_dates
-from datavector.data.io.dicom import hash_identifier
+from datavector.data.patient_identity import hash_identifier
 from datavector.data.records import ImageRecord, ManifestOptions
 from datavector.utils.names import without_zero_decimals
 

@@ -20,7 +20,7 @@ from datavector.data.index.locate_files import RowTarget
 from datavector.data.index.patient_ids import PATIENT_FOLDER, find_owners
 from datavector.data.index.study_lookup import SCIENTIFIC_NOTATION
 from datavector.data.input_errors import ROUNDED_ID, UNKNOWN_OBJECTOR, Problem, raise_row_problems
-from datavector.data.io.dicom import hash_identifier
+from datavector.data.patient_identity import hash_identifier
 from datavector.labels import Classes
 from datavector.utils.names import fold_case, normalize_patient_id
 from datavector.utils.paths import is_dir

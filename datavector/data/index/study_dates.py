@@ -9,7 +9,8 @@ from pathlib import Path
 
 from datavector.data.index.locate_files import RowTarget
 from datavector.data.input_errors import NOT_EXPORTED, Problem
-from datavector.data.io.dicom import DicomInfo, hash_identifier
+from datavector.data.io.dicom import DicomInfo
+from datavector.data.patient_identity import hash_identifier
 from datavector.data.records import ImageRef
 from datavector.utils.console import format_count
 

@@ -8,7 +8,7 @@ from unicodedata import normalize
 
 from datavector.data.index.dicom_headers import list_usable_images, read_headers
 from datavector.data.index.image_folder import list_candidate_files
-from datavector.data.io.dicom import hash_identifier
+from datavector.data.patient_identity import hash_identifier
 from datavector.data.records import ImageRef
 from datavector.labels import UNNAMED_CLASSES, Classes
 from datavector.utils.console import format_count

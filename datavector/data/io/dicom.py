@@ -31,6 +31,7 @@ from datavector.data.io.dicom_lut import LookupTable, parse_lookup_table
 from datavector.data.io.nifti import MAX_COMPRESSED_VOLUME_BYTES
 from datavector.data.io.orientation import Turn
 from datavector.data.io.resize import BILINEAR, apply_window, fill_non_finite, size_for_square_pixels
+from datavector.data.patient_identity import PLACEHOLDER_PATIENT_ID, hash_identifier
 from datavector.errors import DataErrorCode, UnreadableData
 from datavector.utils.extras import install_remedy
 from datavector.utils.names import normalize_patient_id
@@ -47,11 +48,6 @@ PLANE_TAGS = ("ImagePositionPatient", "ImageOrientationPatient")
 RENDERING_GROUPS = ("PixelValueTransformationSequence", "FrameVOILUTSequence", "PixelMeasuresSequence")
 PLANE_GROUPS = ("PlanePositionSequence", "PlaneOrientationSequence")
 PIXEL_TAGS = ("PixelData", "FloatPixelData", "DoubleFloatPixelData")
-PLACEHOLDER_PATIENT_ID = re.compile(  # a PatientID that anonymisers write into all files
-    r"(?:anonym[a-z]*|anon|(?:anonym[a-z]* )?patient|patient ?id|de-?identified|unknown|unnamed|no ?name|none|null|nil|"
-    r"n/?a|removed|redacted|deleted|hidden|masked|blank|test|dummy|default|[0x*_.?-]{2,})",
-    re.IGNORECASE,
-)
 # Values of `DicomInfo.kind`: the types of non-diagnostic objects.
 SCOUT_KIND = "scout"  # a localizer: a quick overview image for planning a scan
 SCREEN_KIND = "dose or summary screen"  # a screenshot of the scanner's console
@@ -695,14 +691,6 @@ def _pixel_data_bytes(header: Any) -> int:
     """Return the size of all frames, uncompressed."""
     factors = ("NumberOfFrames", "Rows", "Columns", "SamplesPerPixel", "BitsAllocated")
     return prod(int(header.get(name) or 1) for name in factors) // 8
-
-
-def hash_identifier(text: str) -> str:
-    """Return the truncated, unsalted SHA-256 of a DICOM identifier; "" for an empty one.
-
-    This keeps the identifier out of messages, but does not anonymize it: short IDs can be found by trying all values.
-    """
-    return intern(hashlib.sha256(text.strip().encode()).hexdigest()[:16]) if text.strip() else ""
 
 
 def _element_numbers(header: Any, name: str) -> list[float]:

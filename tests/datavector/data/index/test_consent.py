@@ -11,7 +11,7 @@ from datavector.data import ImageDataset, ManifestOptions
 from datavector.data.image_identity import ANY_INPUT, KnownFiles
 from datavector.data.index import manifest
 from datavector.data.index.row_rules import UnreadConsent
-from datavector.data.io.dicom import hash_identifier
+from datavector.data.patient_identity import hash_identifier
 from datavector.errors import DataError
 from datavector.labels import Classes
 from datavector.utils import names
