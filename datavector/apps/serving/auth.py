@@ -4,9 +4,9 @@ Tests: tests/datavector/apps/serving/test_serving.py.
 """
 
 import hmac
+import logging
 import ssl
 from base64 import b64decode
-from contextlib import suppress
 from pathlib import Path
 
 import grpc
@@ -14,25 +14,32 @@ import grpc
 from datavector.errors import CertificateError, UsageError
 from datavector.utils.fs import read_text
 
+logger = logging.getLogger(__name__)
+
 TOKEN_REQUIRED_MESSAGE = "this endpoint requires a token: send `Authorization: Bearer TOKEN`"  # noqa: S105  a message, not a secret
 
 
 class Tokens:
-    """The valid tokens: one per line of a file, which is read again for every request."""
+    """The valid tokens: each line of a file that is no comment. The file is read again for every request."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        try:
-            self._tokens = self._read()
-        except (OSError, ValueError) as error:
-            raise UsageError(
-                f"{path} cannot be read ({error})", remedy="give a text file in UTF-8, with one token per line"
-            ) from error
-        if not self._tokens:
-            raise UsageError(f"{path} has no token", remedy="write one into it, such as `openssl rand -hex 32` prints")
+        self._logged_problem = ""
+        self._read()
 
     def _read(self) -> list[bytes]:
-        return read_text(self._path).encode().split()
+        try:
+            lines = [line.strip() for line in read_text(self._path).splitlines()]
+        except (OSError, ValueError) as error:
+            raise UsageError(
+                f"{self._path} cannot be read ({error})", remedy="give a text file in UTF-8, with one token per line"
+            ) from error
+        tokens = [line.encode() for line in lines if line and not line.startswith("#")]
+        if not tokens:
+            raise UsageError(
+                f"{self._path} has no token", remedy="write one into it, such as `openssl rand -hex 32` prints"
+            )
+        return tokens
 
     def is_authorized(self, authorization: str) -> bool:
         """Check an `Authorization` header: a bearer token, or a token as the password of HTTP Basic."""
@@ -42,9 +49,15 @@ class Tokens:
                 credential = b64decode(credential).decode().partition(":")[2]
             except ValueError:  # not Base64, or not UTF-8
                 return False
-        with suppress(OSError, ValueError):  # while the file is unreadable, the last tokens read stay valid
-            self._tokens = self._read()
-        return any(hmac.compare_digest(credential.encode(), token) for token in self._tokens)
+        try:
+            tokens = self._read()
+        except UsageError as error:
+            if str(error) != self._logged_problem:
+                logger.error("no client is admitted: %s", error)
+            self._logged_problem = str(error)
+            return False
+        self._logged_problem = ""
+        return any(hmac.compare_digest(credential.encode(), token) for token in tokens)
 
 
 class Certificate:

@@ -344,8 +344,33 @@ def test_token_is_required_except_for_health_probes(
     assert client.get_model_metadata("brain", headers={"authorization": "Bearer first"}).name == "brain"
     tokens.write_text("third", encoding="utf-8")
     assert server.request("/api/v1/predict", body, Authorization="Bearer second").status == 401
-    tokens.unlink()
     assert server.request("/api/v1/predict", body, Authorization="Bearer third").status == 200
+    tokens.unlink()
+    assert server.request("/api/v1/predict", body, Authorization="Bearer third").status == 401
+
+
+def test_only_whole_lines_that_are_no_comments_are_tokens(tmp_path: Path) -> None:
+    (tmp_path / "tokens").write_bytes(b"\xef\xbb\xbf# radiology\r\n  #old\r\n\r\n new \r\ntwo words")
+    tokens = Tokens(tmp_path / "tokens")
+    candidates = ["", "#", "# radiology", "radiology", "#old", "old", "new", "two", "words", "two words"]
+    assert [token for token in candidates if tokens.is_authorized(f"Bearer {token}")] == ["new", "two words"]
+
+
+@pytest.mark.parametrize("content", [None, b"", b"# secret", "secret".encode("utf-16")])
+def test_unusable_token_file_admits_nobody_and_is_logged_once(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, content: bytes | None
+) -> None:
+    path = tmp_path / "tokens"
+    path.write_text("secret")
+    tokens = Tokens(path)
+    path.unlink()
+    if content is not None:
+        path.write_bytes(content)
+    assert [tokens.is_authorized("Bearer secret") for _ in range(3)] == [False] * 3
+    (record,) = caplog.records
+    assert (record.levelname, str(path) in record.message) == ("ERROR", True)
+    path.write_text("secret")
+    assert tokens.is_authorized("Bearer secret")
 
 
 def test_model_swap_drops_no_request_and_revoked_model_returns_503(
