@@ -305,3 +305,10 @@ def anchors(page: Path) -> set[str]:
     text = CODE_BLOCK.sub("", page.read_text())
     headings = re.findall(r"^#+ (.+)$", text, re.MULTILINE)
     return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
+
+
+def test_no_documented_curl_sends_an_image_to_a_proxy():
+    text = "".join(page.read_text() for page in [*PAGES, *ROOT.glob("charts/*/templates/NOTES.txt")])
+    commands = re.findall(r"curl .*--data-binary", text.replace("\\\n", ""))
+    assert len(commands) >= 6
+    assert [command for command in commands if "--noproxy '*'" not in command] == []
