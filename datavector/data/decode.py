@@ -27,6 +27,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 from PIL import ExifTags, Image, ImageFile, ImageOps, PngImagePlugin, TiffImagePlugin, UnidentifiedImageError
+from PIL.JpegImagePlugin import JpegImageFile
 
 from datavector.artifacts.base_model import Input
 from datavector.artifacts.safetensors_io import FloatArray
@@ -39,6 +40,7 @@ from datavector.data.input_errors import (
 )
 from datavector.data.io import dicom
 from datavector.data.io.formats import FORMATS, VIDEO_EXTENSIONS, VOLUME_EXTENSIONS, extension
+from datavector.data.io.jpeg import require_whole_jpeg
 from datavector.data.io.nifti import count_slices, open_volume, slice_size
 from datavector.data.io.resize import fill_non_finite
 from datavector.data.io.video import count_frames, frame_size, open_video
@@ -303,6 +305,8 @@ def _load_frame(
     _with_size_limit(reserve)(file.width * file.height)
     ImageOps.exif_transpose(file, in_place=True)
     file.load()
+    if isinstance(file, JpegImageFile):
+        require_whole_jpeg(path, path.read_bytes())
     return file
 
 

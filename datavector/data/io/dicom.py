@@ -28,6 +28,7 @@ from datavector.artifacts.safetensors_io import FloatArray
 from datavector.data.input_errors import REQUEST_MEASURED_MODEL, check_frame_number, file_error, raise_file_problems
 from datavector.data.io.deflated import DEFLATED_UID, InflatingReader, as_uncompressed
 from datavector.data.io.dicom_lut import LookupTable, parse_lookup_table
+from datavector.data.io.jpeg import require_whole_jpeg
 from datavector.data.io.nifti import MAX_COMPRESSED_VOLUME_BYTES
 from datavector.data.io.orientation import Turn
 from datavector.data.io.resize import BILINEAR, apply_window, fill_non_finite, size_for_square_pixels
@@ -37,6 +38,7 @@ from datavector.utils.extras import install_remedy
 from datavector.utils.names import normalize_patient_id
 
 DICOMDIR_UID = b"1.2.840.10008.1.3.10"  # UID in the header of a DICOMDIR, which lists other files
+LOSSY_JPEG_UIDS = ("1.2.840.10008.1.2.4.50", "1.2.840.10008.1.2.4.51")  # the transfer syntaxes baseline and extended
 # `read_dicom_info` slices this list by position, so its order matters.
 INFO_TAGS = [
     "PatientID", "StudyInstanceUID", "SeriesInstanceUID", "AccessionNumber", "NumberOfFrames", "Rows", "Columns",
@@ -557,6 +559,11 @@ def _read_frame(
     element = _seek_pixel_data(opened, index) if frames > 1 and is_well_formed else None
     if element is None:
         _ensure_transfer_syntax(path, opened.dataset)
+    if header.file_meta.get("TransferSyntaxUID") in LOSSY_JPEG_UIDS:
+        start = opened.file.tell()
+        fragments = opened.file if element else opened.dataset.PixelData
+        require_whole_jpeg(path, _pydicom().encaps.get_frame(fragments, index, number_of_frames=frames))
+        opened.file.seek(start)
     try:
         if element is None:
             return header, pixel_array(opened.dataset, index=index)

@@ -1,16 +1,20 @@
+import io
 import struct
 import zlib
 from collections.abc import Callable
 from pathlib import Path
 
 import numpy as np
+import pydicom
 import pytest
+import simplejpeg
 from PIL import Image
 
 from datavector.artifacts.base_model import Input
-from datavector.data.decode import decode, read_8bit_image
-from datavector.errors import UnreadableData
+from datavector.data.decode import decode, read_8bit_image, read_images
+from datavector.errors import DataErrorCode, UnreadableData
 from datavector.utils import names
+from tests.files.dicom import write_dicom
 
 WriteImage = Callable[..., Path]
 ORIENTATION = 0x0112
@@ -144,6 +148,49 @@ def test_jpeg_is_downscaled_during_decode_and_reserves_reduced_size(write_image:
     assert read_8bit_image(path, COLOUR, min_side=256, reserve=reserved.append).size == (400, 300)
     assert reserved == [400 * 300]
     assert decode(path, COLOUR).shape == (1200, 1600, 3)
+
+
+def jpeg_of_noise(mode: str = "L", **options: object) -> bytes:
+    file = io.BytesIO()
+    noise = np.random.default_rng(0).integers(0, 256, (96, 96), np.uint8)
+    Image.fromarray(noise).convert(mode).save(file, "JPEG", **options)
+    return file.getvalue()
+
+
+def cut_short(jpeg: bytes) -> bytes:
+    return jpeg[:-200] + jpeg[-2:]
+
+
+@pytest.mark.parametrize("options", [{}, {"progressive": True}, {"restart_marker_rows": 1}], ids=str)
+@pytest.mark.parametrize(("mode", "input"), [("L", PERCENTILES), ("RGB", COLOUR), ("CMYK", COLOUR)])
+def test_jpeg_with_lost_data_is_unreadable(tmp_path: Path, mode: str, input: Input, options: dict) -> None:
+    (tmp_path / "a.jpg").write_bytes(cut_short(jpeg_of_noise(mode, **options)))
+    Image.open(tmp_path / "a.jpg").load()
+    with pytest.raises(UnreadableData) as raised:
+        decode(tmp_path / "a.jpg", input)
+    assert raised.value.code == DataErrorCode.DAMAGED_IMAGE
+
+
+def test_jpeg_with_a_harmless_warning_keeps_its_pixels(tmp_path: Path) -> None:
+    whole = jpeg_of_noise()
+    padded = whole[:-2] + bytes(range(1, 40)) + whole[-2:] + b"a phone's trailer"
+    with pytest.raises(ValueError, match="extraneous bytes"):
+        simplejpeg.decode_jpeg(padded)
+    (tmp_path / "a.jpg").write_bytes(padded)
+    assert np.array_equal(read_8bit_image(tmp_path / "a.jpg", GREY), Image.open(io.BytesIO(whole)))
+
+
+@pytest.mark.parametrize("whole_frames", [0, 2])
+def test_dicom_frame_with_lost_jpeg_data_is_unreadable(tmp_path: Path, whole_frames: int) -> None:
+    whole = jpeg_of_noise()
+    path = write_dicom(tmp_path / "a.dcm", np.zeros((whole_frames + 1, 96, 96), np.uint8))
+    dataset = pydicom.dcmread(path)
+    dataset.file_meta.TransferSyntaxUID = pydicom.uid.JPEGBaseline8Bit
+    dataset.PixelData = pydicom.encaps.encapsulate([*[whole] * whole_frames, cut_short(whole)])
+    dataset.save_as(path)
+    *images, error = read_images([(path, frame + 1) for frame in range(whole_frames + 1)], GREY)
+    assert [np.array_equal(image, Image.open(io.BytesIO(whole))) for image in images] == [True] * whole_frames
+    assert error.code == DataErrorCode.DAMAGED_IMAGE
 
 
 @pytest.mark.parametrize("side", [10_000, 14_000])
