@@ -28,7 +28,7 @@ from aggregator.store.restore_hold import RestoreHold
 from aggregator.store.result_withdrawals import ResultWithdrawals
 from aggregator.store.updates import read_agents
 from datavector.artifacts.base_model import BaseModelFolder
-from datavector.release.lineage import has_thresholds, left_out_results, lowest_thresholds
+from datavector.release.lineage import left_out_results, released_thresholds
 from datavector.utils.paths import is_file
 
 REPLAY_GRACE = timedelta(minutes=3)  # an idle agent polls once a minute, and retries after another minute
@@ -178,19 +178,18 @@ def _read_policy_state(policy: MergePolicy, snapshot: Snapshot, store: Store) ->
             evaluations = store.load_evaluations(name)
             evaluation_results[name] = {hospital: evaluation.counts for hospital, evaluation in evaluations.items()}
     contradictions = {name: store.contradictions(name) for name in evaluable}
+    thresholds = {name: released_thresholds(store.release(name)) for name in (*ready_names, *reports)}
     return replace(
         state,
         agents=read_agents(store, policy.name),
         reports=reports,
         evaluators={name: store.evaluators(name) for name in evaluable},
         contradictions=contradictions,
-        thresholds={name: lowest_thresholds(store.release(name)) for name in evaluation_results},
+        thresholds=thresholds,
         with_outdated_results=frozenset(
             name for name in contradictions if left_out_results(store.release(name)) != contradictions[name]
         ),
-        versions_with_thresholds=frozenset(
-            name for name in (*ready_names, *reports) if has_thresholds(store.release(name))
-        ),
+        versions_with_thresholds=frozenset(name for name, by_class in thresholds.items() if by_class),
         evaluation_results=evaluation_results,
         other_bases=tuple(other for other in snapshot.bases.values() if other is not base),
         without_weights=frozenset(ready_names).difference(

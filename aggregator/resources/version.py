@@ -148,7 +148,7 @@ class VersionStatus(FrozenModel):
     is_interim: bool = Field(
         alias="interim",
         default=False,
-        description="True while its update is still running, unless it is a last model that succeeds a finished one.",
+        description="True while its update is still running. Only then can its thresholds change.",
     )
     evaluation: Evaluation | None = Field(default=None, description="Scores on held-out images.")
     weights_sha256: str = Field(default="", description="SHA-256 of the merged weights.")

@@ -45,8 +45,8 @@ class PolicyState:
         evaluators: The hospitals that have evaluated each Ready version.
         contradictions: For each Ready version, the classes on which it does clearly worse than chance, by hospital.
         with_outdated_results: The versions whose `contradictions` have changed since their release was written.
-        evaluation_results, thresholds: The results and the high-sensitivity thresholds of each Ready version. They are
-            loaded only for a policy with a gate.
+        evaluation_results: The results of each Ready version. They are loaded only for a policy with a gate.
+        thresholds: Those that each built version's clients use, by class and name. They are fixed once it is finished.
         running, failures, troubles: What the `JobRunner` reports.
         without_weights: The Ready versions that lack a file of weights.
         is_store_full: Whether the store lacks room for another vector and its merge.
@@ -70,7 +70,7 @@ class PolicyState:
     with_outdated_results: frozenset[str] = frozenset()
     versions_with_thresholds: frozenset[str] = frozenset()
     evaluation_results: Mapping[str, ResultsByHospital] = field(default_factory=dict)
-    thresholds: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
+    thresholds: Mapping[str, Mapping[str, Mapping[str, float]]] = field(default_factory=dict)
     running: frozenset[str] = frozenset()
     failures: Mapping[str, JobFailure] = field(default_factory=dict)
     troubles: Mapping[str, tuple[str, str]] = field(default_factory=dict)

@@ -95,14 +95,14 @@ def gate_failure_reason(
     gate: ReleaseGate,
     bases: Mapping[str, BaseModelFolder],
     results_by_version: Mapping[str, ResultsByHospital],
-    thresholds: Mapping[str, Mapping[str, float]],
+    thresholds: Mapping[str, Mapping[str, Mapping[str, float]]],
 ) -> str:
     """Return why `version` fails the criteria of the policy's release gate (`gate.demands`), or "" if it passes.
 
     Args:
         served: The version that clients get now, if any. Some criteria compare `version` with it.
         bases: The base models in the store, by digest.
-        thresholds: The published high-sensitivity score thresholds, by version name and class.
+        thresholds: The published score thresholds, by version, class and name.
     """
     if not gate.demands:
         return "it waits for manual approval"
@@ -119,7 +119,7 @@ def gate_failure_reason(
 
     def class_scores(model: ModelVersion, by_hospital: ResultsByHospital, label: str) -> _ClassScores:
         index = bases[model.spec.base_model_ref].classes.index(label)
-        return _ClassScores(by_hospital, index, thresholds.get(model.name, {}).get(label))
+        return _ClassScores(by_hospital, index, thresholds.get(model.name, {}).get(label, {}).get("sensitivity95"))
 
     reasons = []
     for criterion in gate.demands:

@@ -1,7 +1,8 @@
 """The three steps of an update: whom each awaits, until when, what it asks for, and what it would merge.
 
 A member is awaited until it delivers, declines, has nothing new, is quarantined or has withdrawn. A step has *enough*
-if its merge would have `minHospitals` and a cohort. Between updates, only lost top-ups are asked for.
+if its merge would have `minHospitals` and a cohort; evaluating, if that many contributors have sent results, or none is
+awaited. Between updates, only lost top-ups are asked for.
 
 Tests: tests/aggregator/control/planning/test_updates.py.
 """
@@ -20,7 +21,7 @@ from aggregator.resources.vector import DataVector, last_sequence
 from aggregator.resources.version import ModelVersion, Phase
 
 FIRST_MODEL_WAIT = timedelta(days=10)  # members often start on different days
-MAX_RETRAINING = timedelta(days=35)  # some hospitals connect only once a month
+MAX_WAIT_FOR_ENOUGH = timedelta(days=35)  # some hospitals connect only once a month
 
 
 @dataclass(frozen=True)
@@ -96,14 +97,19 @@ def retrain(state: PolicyState, update: UpdateStatus, now: datetime) -> Step:
 
 
 def evaluate(state: PolicyState, update: UpdateStatus, now: datetime) -> Step:
-    """Have the members evaluate the update's last model. This step always has enough."""
-    version = state.by_name[update.version].name
+    """Have the members evaluate the update's last model. Its contributors' results choose its thresholds for good."""
+    model = state.by_name[update.version]
+    version = model.name
     reported = {name for name, agent in state.agents.items() if agent.last_evaluated == version}
     delivered = state.evaluators.get(version, frozenset())
     update = _awaiting(
         state, update, delivered, lambda name: state.agent(name).evaluation_decline_cause(version), reported
     )
+    contributors = set(model.hospitals)
+    has_enough = len(contributors & delivered) >= state.policy.spec.trigger.min_hospitals
     deadline = _deadline(state, update, now)
+    if not has_enough and contributors.intersection(update.awaited_hospitals or ()):
+        deadline = max(deadline, discard_future(update.step_started_at, now) + MAX_WAIT_FOR_ENOUGH)
     return Step(update.changed(waits_until=deadline), is_over=now >= deadline or not update.awaited_hospitals)
 
 
@@ -117,7 +123,7 @@ def request_between_updates(state: PolicyState) -> TrainingRequest | None:
 
 def retraining_limit(update: UpdateStatus, now: datetime) -> datetime:
     """Return when a retraining that still lacks enough is skipped."""
-    return discard_future(update.step_started_at, now) + MAX_RETRAINING
+    return discard_future(update.step_started_at, now) + MAX_WAIT_FOR_ENOUGH
 
 
 def top_up_hospitals(state: PolicyState) -> set[str]:

@@ -21,7 +21,7 @@ from aggregator.control.planning.steps import (
     retraining_limit,
 )
 from aggregator.control.planning.update_start import admin_choices, next_update, reason_to_begin, reason_to_merge
-from aggregator.control.planning.versions import mark_as_last, reset_to_pending
+from aggregator.control.planning.versions import finish, mark_as_last, reset_to_pending
 from aggregator.resources.update import Outcome, StepName, TrainingRequest, UpdateReason, UpdateStatus
 from aggregator.resources.version import ModelVersion, Phase
 
@@ -72,12 +72,16 @@ def plan_update(state: PolicyState, now: datetime) -> list[Action]:
             return _enter(state, update, StepName.EVALUATING, now)
         return [*_wait_or_merge(state, step, now), *_wake_at(retraining_limit(update, now), now)]
 
-    # 6. Have the members evaluate the last model. `versions` serves it whenever it passes, even after this step.
+    # 6. Have the members evaluate the last model.
     if actions := mark_as_last(state, version, now):
         return actions
     step = evaluate(state, update, now)
     if not step.is_over:
         return _wait_or_merge(state, step, now)
+
+    # 7. Finish the model, which fixes its thresholds. `versions` then decides on it, and so on the update's outcome.
+    if version.status.is_interim:
+        return [finish(version)]
     return _end(state, update, Outcome.SERVED if version.is_served else Outcome.HELD_BACK, now)
 
 

@@ -60,15 +60,19 @@ def plan_versions(state: PolicyState, now: datetime) -> list[Action]:
 def mark_as_last(state: PolicyState, version: ModelVersion, now: datetime) -> list[Action]:
     """Make a Ready version its update's last model, unless it is already.
 
-    A last model that succeeds a finished one is finished too. A version from an earlier update, as after a change of
-    the policy is reverted, becomes the newest again.
+    A version from an earlier update, as after a change of the policy is reverted, becomes the newest again.
     """
-    last = version.with_status(is_last=True, is_interim=version.status.is_interim and not state.finished_model)
+    last = version.with_status(is_last=True)
     if version is not state.merges[-1]:
         last = last.with_status(ready_at=_newest_time(state, now))
         if not version.status.is_last:  # clients may have had it as an interim model, which passes fewer checks
             last = _held_if_needed(last, state, now)
     return [] if last is version else [SaveStatus(last, is_silent=True)]
+
+
+def finish(version: ModelVersion) -> SaveStatus:
+    """Unmark an interim version. From then on, its release keeps its thresholds and calibration."""
+    return SaveStatus(version.with_status(is_interim=False), is_silent=True)
 
 
 def reset_to_pending(version: ModelVersion, now: datetime) -> ModelVersion:
@@ -220,7 +224,7 @@ def _end_interim(state: PolicyState) -> list[Action]:
     interim = [version for version in state.versions if version.status.is_interim]
     if update and update.is_running:
         interim = [version for version in interim if version.status.is_last and version.name != update.version]
-    return [SaveStatus(version.with_status(is_interim=False), is_silent=True) for version in interim]
+    return [finish(version) for version in interim]
 
 
 def _record_new_evaluations(state: PolicyState) -> list[Action]:
@@ -270,8 +274,11 @@ def _hold_reason(version: ModelVersion, state: PolicyState) -> str:
             return reason
     if served and (awaited := state.hold.awaited(version) - state.hold.awaited(served)):
         return f"since the restore, the withdrawals of {', '.join(sorted(awaited))} have not arrived"
-    move_reason = unfinished_move_reason(version, finished, state.members)
-    return move_reason or missing_thresholds_reason(version, finished, state.versions_with_thresholds)
+    return (
+        unfinished_move_reason(version, finished, state.members)
+        or missing_thresholds_reason(version, finished, state.versions_with_thresholds)
+        or ("it waits for the end of its update" if finished and version.status.is_interim else "")
+    )
 
 
 # --- Retiring ---------------------------------------------------------------------------------------------------

@@ -261,8 +261,7 @@ spec:
                 description: True for the last model of an update, which hospitals evaluate.
                 type: boolean
               interim:
-                description: True while its update is still running, unless it is a last model that succeeds a finished
-                  one.
+                description: True while its update is still running. Only then can its thresholds change.
                 type: boolean
               evaluation:
                 description: Scores on held-out images.

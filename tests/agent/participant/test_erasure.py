@@ -46,7 +46,7 @@ from datavector.errors import (
     Unreachable,
     UsageError,
 )
-from datavector.release.lineage import has_thresholds
+from datavector.release.lineage import released_thresholds
 from datavector.utils.disk_reserve import RESERVE_FILE
 from datavector.utils.fs import claim_folder
 from datavector.wire.poll_reply import RetrainingRequest
@@ -237,13 +237,13 @@ def test_patient_who_was_only_tested_costs_only_the_results(members, receiver, t
     before = stored_digests(receiver)
     consequences = erase(north, patient)
     assert "withdraws, now: the evaluation results of 1 version\nThat revokes: no model" in consequences
-    had_thresholds = has_thresholds(receiver.store.release(version))
+    had_thresholds = bool(released_thresholds(receiver.store.release(version)))
     for _ in range(3):
         receiver.reconcile()
         north.run(1)
         south.run(1)
     assert ("loses thresholds" in consequences) == (
-        had_thresholds and not has_thresholds(receiver.store.release(version))
+        had_thresholds and not released_thresholds(receiver.store.release(version))
     )
     assert (served(receiver).name, stored_digests(receiver)) == (version, before)
     assert receiver.store.evaluators(version) == {"south"}

@@ -203,5 +203,5 @@ def test_new_and_migrated_stores_are_refused_by_the_previous_format(tmp_path: Pa
     migrate(Store(tmp_path / "old"))
     monkeypatch.setattr("datavector.utils.fs.NEWEST_FOLDER_FORMATS", {"aggregator": 2})
     for name in ("new", "old"):
-        with pytest.raises(UsageError, match=r"datavector-aggregator/3.*needs DataVector 0\.23\.0"):
+        with pytest.raises(UsageError, match=r"datavector-aggregator/4.*needs DataVector 0\.24\.0"):
             Store(tmp_path / name, read_only=True)

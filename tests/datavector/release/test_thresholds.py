@@ -1,4 +1,4 @@
-"""`has_thresholds`, with which the aggregator checks a release in its store."""
+"""`released_thresholds`, with which the aggregator checks a release in its store."""
 
 from pathlib import Path
 from typing import Any
@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from datavector.release import DESCRIPTION_FILE
-from datavector.release.lineage import has_thresholds
+from datavector.release.lineage import released_thresholds
 from datavector.utils.fs import write_json
 
 WITH_THRESHOLD = {"points": {"sensitivity95": {"threshold": 0.1}}}
@@ -19,13 +19,13 @@ EVALUATIONS = {
 
 
 @pytest.mark.parametrize(("evaluation", "expected"), EVALUATIONS.values(), ids=EVALUATIONS)
-def test_has_thresholds_is_true_if_any_class_has_one(tmp_path: Path, evaluation: Any, expected: bool):
-    assert not has_thresholds(tmp_path)
+def test_release_has_thresholds_if_any_class_has_one(tmp_path: Path, evaluation: Any, expected: bool):
+    assert not released_thresholds(tmp_path)
     description = {"format": "datavector-release/4", "classes": ["a", "b"], "evaluation": evaluation}
     write_json(tmp_path / DESCRIPTION_FILE, description)
-    assert has_thresholds(tmp_path) is expected
+    assert bool(released_thresholds(tmp_path)) is expected
 
 
-def test_has_thresholds_is_false_for_corrupt_release_json(tmp_path: Path):
+def test_corrupt_release_json_has_no_thresholds(tmp_path: Path):
     (tmp_path / DESCRIPTION_FILE).write_text("{")
-    assert not has_thresholds(tmp_path)
+    assert not released_thresholds(tmp_path)

@@ -169,11 +169,11 @@ def test_version_without_thresholds_is_held_while_served_one_has_them():
     assert settle(replace(state, versions_with_thresholds=frozenset({old.name, new.name})))[1].is_served
 
 
-def test_version_is_served_at_once_if_clients_lose_no_thresholds():
+def test_version_is_served_after_its_update_if_clients_lose_no_thresholds():
     for with_thresholds in ((), [model_version.name for model_version in state_after_job(policy()).versions]):
         _, new = settle(state_after_job(policy(), versions_with_thresholds=frozenset(with_thresholds)))
         assert new.is_served
-        assert not new.condition(SERVED).reason
+        assert not new.status.is_interim
 
 
 def test_version_without_thresholds_replaces_revoked_one():
@@ -276,7 +276,9 @@ SENSITIVITY = {"label": "melanoma", "measure": "sensitivity", "least": 0.9}
 def test_gate_measures_at_the_reference_sets_threshold_if_clients_get_that():
     state = state_with_candidate(gated(demands=[SENSITIVITY]), {"new": {"north": results(10), "south": results(10)}})
     assert settle(state)[1].is_served, "at its own threshold"
-    assert not settle(replace(state, thresholds={state.versions[0].name: {"melanoma": 0.5}}))[1].is_served
+    assert not settle(replace(state, thresholds={state.versions[0].name: {"melanoma": {"sensitivity95": 0.5}}}))[
+        1
+    ].is_served
 
 
 @pytest.mark.parametrize(("measure", "needs_approval"), [("sensitivity", True), ("auroc", False)])

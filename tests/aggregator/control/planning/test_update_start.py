@@ -323,7 +323,7 @@ def test_second_erasure_waits_for_the_update_of_the_first():
     planner.upload("b")
     planner.retrain("a")
     assert (planner.update.number, planner.asked) == (2, "b"), "b's retrained vector is listed too"
-    planner.finish("b")
+    planner.finish("abc")
     assert latest(planner) == (3, UpdateReason.ERASURE)
 
 

@@ -242,8 +242,36 @@ def test_enough_is_counted_after_quarantine():
     assert (planner.merges, planner.update.step, planner.update.missing_vectors) == ([], COLLECTING, 1)
 
 
-def test_evaluating_ends_at_its_deadline_without_any_result():
+def test_evaluating_ends_at_its_deadline_with_the_results_of_enough_contributors():
     planner = retraining(generations={"most": 0})
+    planner.evaluate("ab")
+    assert planner.update.step is EVALUATING
+    planner.wait(DAY)
+    assert planner.update.outcome is Outcome.SERVED
+
+
+def test_evaluating_waits_35_days_for_contributors_whatever_others_send():
+    planner = retraining(generations={"most": 0})
+    planner.evaluate("axy")
+    planner.wait(35 * DAY - 1)
+    assert planner.update.step is EVALUATING
+    planner.wait(1)
+    assert planner.update.outcome is Outcome.SERVED
+
+
+def test_late_contributor_ends_the_evaluation_that_it_gives_enough():
+    planner = retraining(generations={"most": 0})
+    planner.evaluate("a")
+    planner.wait(7 * DAY)
+    planner.evaluate("b")
+    assert planner.update.outcome is Outcome.SERVED
+
+
+def test_evaluating_has_enough_once_no_contributor_is_left_to_wait_for():
+    planner = retraining(generations={"most": 0})
+    planner.edit(expectedMembers=[*"abcx"])
+    planner.report("abc", last_evaluated=planner.update.version)
+    assert planner.awaited == "x"
     planner.wait(DAY)
     assert planner.update.outcome is Outcome.SERVED
 
@@ -498,11 +526,21 @@ def test_gate_forbids_interim_models():
     assert retraining(gate={}).state.served is None
 
 
-def test_finished_model_is_replaced_only_by_a_last_model():
+def test_finished_model_is_replaced_only_when_the_update_has_ended():
     planner = collecting("abc")
     assert planner.state.served is planner.state.merges[1]
     planner.retrain("abc")
-    assert planner.state.finished_model is planner.newest, "although it is still being evaluated"
+    planner.evaluate("ab")
+    assert (planner.state.served, planner.newest.status.is_interim) == (planner.state.merges[1], True)
+    planner.evaluate("c")
+    assert (planner.state.finished_model, planner.update.outcome) == (planner.newest, Outcome.SERVED)
+
+
+def test_approved_successor_is_served_as_interim_while_it_is_evaluated():
+    planner = collecting("abc")
+    planner.retrain("abc")
+    planner.edit(gate={"approved": planner.newest.name})
+    assert (planner.state.served, planner.newest.status.is_interim) == (planner.newest, True)
 
 
 def test_last_model_is_finished_once_its_update_is_replaced_and_a_parent_is_not():
@@ -555,6 +593,8 @@ def test_clients_keep_the_former_base_model_until_each_member_in_it_has_moved():
     planner.wait(DAY)
     assert (planner.update.outcome, planner.status.served_version) == (Outcome.HELD_BACK, former)
     planner.upload("ac")
+    planner.wait(DAY)
+    planner.evaluate("abc")
     planner.wait(DAY)
     assert planner.state.served.hospitals == ("a", "b", "c")
     assert planner.state.by_name[former].status.phase is Phase.SUPERSEDED, "so that clients cannot fall back to it"

@@ -86,6 +86,7 @@ def test_new_version_is_the_newest_although_the_clock_has_gone_back():
     planner = Planner.with_model(generations={"most": 0})
     planner.seconds = -3600
     planner.upload("abc")
+    planner.evaluate("abc")
     assert planner.state.served.vector_names == {"a-2", "b-2", "c-2"}
 
 

@@ -24,7 +24,7 @@ def test_sentence_follows_a_first_update():
         "Collecting: 1 of 3 have uploaded; waiting for b, c",
         "Collecting: 2 of 3 have uploaded; waiting for c until 11 Jan 00:00 UTC",
         "Retraining: 0 of 3 have retrained; waiting for a, b, c until 2 Jan 00:00 UTC",
-        "Evaluating: 0 of 3 have evaluated; waiting for a, b, c until 2 Jan 00:00 UTC",
+        "Evaluating: 0 of 3 have evaluated; waiting for a, b, c until 5 Feb 00:00 UTC",
         f"{planner.newest.name} is served",
     ]
 
@@ -79,7 +79,7 @@ def test_long_reason_is_cut_between_clauses():
     planner.change(versions_with_thresholds=frozenset({planner.newest.name}))
     planner.upload("abc")
     planner.retrain("abc")
-    planner.wait(DAY)
+    planner.wait(35 * DAY)
     assert planner.status.waiting_for == f"{planner.newest.name} is not served: it waits for a hospital to evaluate it"
 
 
