@@ -370,6 +370,12 @@ def release_fetch(
     newest: Annotated[
         bool, typer.Option("--newest", help="Take the newest Ready model, even if the policy's gate holds it back.")
     ] = False,
+    version: Annotated[
+        str | None,
+        typer.Option(
+            metavar="NAME", help="Take this finished version, which has passed the gate, into its own folder."
+        ),
+    ] = None,
     triton: Annotated[
         str | None,
         typer.Option(
@@ -398,6 +404,9 @@ def release_fetch(
     """Download and verify the served model. Needs a hospital's or a read-only client's certificate."""
     if triton is not None and not watch:
         raise UsageError("--triton needs --watch", remedy="add --watch: Triton must also unload revoked models")
+    if version is not None and (watch or newest):
+        remedy = "leave one out; to keep servers at a version, pin it at the aggregator"
+        raise UsageError(f"--version cannot be combined with {'--watch' if watch else '--newest'}", remedy=remedy)
     from agent.releases.download import verify_download
     from agent.releases.fetch import fetch_release
     from agent.releases.watch import watch_releases
@@ -415,7 +424,7 @@ def release_fetch(
             max_stale_days=max_stale_days,
         )
     else:
-        fetch_release(settings, output, partial(verify, report=typer.echo), newest=newest)
+        fetch_release(settings, output, partial(verify, report=typer.echo), newest=newest, version=version)
 
 
 def _ask(question: str) -> bool:

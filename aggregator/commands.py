@@ -117,6 +117,18 @@ def approve(
 
 
 @app.command(rich_help_panel=AGGREGATOR_PANEL)
+def pin(
+    version: Annotated[str, typer.Argument(help="Name of the version, as `datavector status` shows it.")],
+    store: Annotated[Path, typer.Option(help="The aggregator's store.")],
+    clear: Annotated[bool, typer.Option("--clear", help="End the version's pin.")] = False,
+) -> None:
+    """Have clients get one finished version, whatever updates follow. In a cluster, patch the MergePolicy instead."""
+    from aggregator.embedded.registry import pin as pin_version
+
+    typer.echo(pin_version(store, version, is_clearing=clear))
+
+
+@app.command(rich_help_panel=AGGREGATOR_PANEL)
 def retry(
     version: Annotated[str, typer.Argument(help="Name of the version, as `datavector status` shows it.")],
     store: Annotated[Path, typer.Option(help="The aggregator's store.")],

@@ -136,6 +136,19 @@ class Client(Connection):
         request = DescribeReleaseRequest(policy=policy, newest=newest, allow_none=allow_none)
         return self.with_retries(lambda: self.unary("DescribeRelease", request, DescribeReleaseReply))
 
+    def describe_version(self, version: str) -> DescribeReleaseReply:
+        """Describe the release of a finished version that has passed its gate, whether or not it is served.
+
+        Raises:
+            NotFound: there is no such version.
+            NotReady: it is withheld after a restore.
+        """
+        request = DescribeReleaseRequest(version=version)
+        reply = self.with_retries(lambda: self.unary("DescribeRelease", request, DescribeReleaseReply))
+        if reply.version != version:  # an older aggregator ignores the name
+            raise ProtocolError(f"the aggregator offers {reply.version} for {version}", remedy="have it upgraded")
+        return reply
+
     def fetch(
         self,
         info: FileInfo,

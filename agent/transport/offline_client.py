@@ -97,8 +97,9 @@ class OfflineClient(Client):
         """Return the stored reply to a read-only query. Spool any other call, and return an empty reply."""
         logger.debug("offline call %s", method)
         if method in QUERIES:
-            if getattr(request, "newest", False):
-                raise UsageError("offline bundles bring the model that is served", remedy="leave --newest out")
+            if method == "DescribeRelease" and (request.newest or request.version):
+                option = "--newest" if request.newest else "--version"
+                raise UsageError("offline bundles bring the model that is served", remedy=f"leave {option} out")
             fetched_versions = {*getattr(request, "held", ())}  # the releases that the caller has downloaded
             stored_reply = self._spool.query(method, request)
             if stored_reply is None:

@@ -20,7 +20,7 @@ from aggregator.receiver.resource_view import with_withdrawals
 from aggregator.resources.common import utc_now
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.update import Outcome
-from aggregator.resources.version import Evaluation, ModelVersion, served_by_policy
+from aggregator.resources.version import PINNED, Evaluation, ModelVersion, newest_passed, served_by_policy
 from aggregator.store.files import RESTORED_MARKER, Store, find_bases
 from aggregator.store.inbox import VIEW_FILE, Inbox, View
 from datavector.artifacts.base_model import BaseModelFolder
@@ -116,7 +116,9 @@ def wait_for_update(root: Path, policy_name: str | None, after: int, on_change: 
             if finished and not is_next_coming:
                 break
         sleep(POLL_SECONDS)
-    if not sentence.startswith(f"{finished.name} is served"):  # the sentence may be about a step that still runs
+    if finished.name != policy.status.served_version:
+        on_change(f"{policy.name}: {finished.name} has passed, but {policy.status.served_version} is pinned")
+    elif not sentence.startswith(f"{finished.name} is served"):  # the sentence may be about a step that still runs
         on_change(f"{policy.name}: {finished.name} is served")
 
 
@@ -129,10 +131,12 @@ def _choose_policy(view: View, name: str | None) -> MergePolicy:
 
 
 def _finished_model(policy: MergePolicy, view: View) -> ModelVersion | None:
-    """Return the served version, if it is a last model, and not interim, withheld after a restore or just revoked."""
+    """Return the newest version that has passed, unless it is unfinished, withheld after a restore or just revoked."""
     served = served_by_policy(view.versions).get(policy.name)
-    is_served = served and served.name == policy.status.served_version
-    return served if served and is_served and served.status.is_last and not served.status.is_interim else None
+    if served is None or served.name != policy.status.served_version:
+        return None
+    passed = newest_passed(version for version in view.versions if version.spec.policy_ref == policy.name)
+    return passed if passed and passed.is_pinnable else None
 
 
 def _require_runnable(policy: MergePolicy, store: Store) -> None:
@@ -168,6 +172,8 @@ def _notices(view: View, root: Path) -> Iterator[str]:
             yield f"policy {policy.name}: {update.message}"
         if update and update.failed_version:
             yield f"once the cause of the failure is gone: datavector retry {update.failed_version} --store {root}"
+        if (pin := policy.condition(PINNED)).status == "True":
+            yield f"policy {policy.name}: {pin.message}"
         problems = {condition.message for condition in policy.status.conditions if condition.status == "False"}
         yield from (f"policy {policy.name}: {problem}" for problem in sorted(problems - {policy.status.waiting_for}))
 

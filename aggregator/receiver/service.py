@@ -16,6 +16,7 @@ from pathlib import Path
 import grpc
 from google.protobuf.descriptor import MethodDescriptor
 
+from aggregator.control.planning.pins import require_pinnable
 from aggregator.control.planning.vector_index import VectorIndex
 from aggregator.control.status.policy_status import build_deny_list_condition
 from aggregator.receiver.access_log import LastSeen
@@ -277,6 +278,8 @@ class Receiver:
         return DescribeReply(hospital=call.hospital, policies=policies)
 
     async def _describe_release(self, request: DescribeReleaseRequest, _: Call) -> DescribeReleaseReply:
+        if request.version:
+            return await self._release_reply(require_pinnable(self.resources.versions(), request.version))
         policy_name = request.policy or self._default_policy_name()
         versions = self._policy_versions(policy_name)
         version = newest_ready(versions) if request.newest else newest_served(versions)
@@ -292,6 +295,9 @@ class Receiver:
             if policy and policy.status.waiting_for:
                 message += f" ({policy.status.waiting_for})"
             raise NotReady(message, remedy="try again later")
+        return await self._release_reply(version)
+
+    async def _release_reply(self, version: ModelVersion) -> DescribeReleaseReply:
         try:
             files = await _describe_files(self._release_files(version.name))
         except FileNotFoundError:

@@ -197,6 +197,11 @@ class PolicySpec(FrozenModel):
         description="Release gate that a Ready version must pass before it is served. Some checks apply even without "
         "a gate. See docs/coordinate-hospitals.md#release-gate.",
     )
+    pinned_version: Name | None = Field(
+        default=None,
+        description="Version that clients get in place of newer ones: a finished model that has passed the gate. "
+        "See docs/coordinate-hospitals.md#pin-a-version.",
+    )
     about: CardFields = Field(
         default=CardFields(), description="Model card fields, such as the intended use; shown in reports."
     )
@@ -252,7 +257,8 @@ class PolicyStatus(FrozenModel):
         "the store has room for another vector. Described: the intended use is stated. Guarded: the deny list is "
         "valid. ConsentConfirmed: every contributor's withdrawals have arrived since the last restore. "
         "BaseModelCurrent: the base model is not retired. UploadsUsed: nothing is quarantined or left out. "
-        "AgentsWorking: no member reports a failure. ErasuresDone: no erasure waits for anyone.",
+        "AgentsWorking: no member reports a failure. ErasuresDone: no erasure waits for anyone. "
+        "Pinned: clients get the pinned version; absent without a pin.",
     )
 
 

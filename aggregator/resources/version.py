@@ -39,10 +39,18 @@ class Phase(StrEnum):
     REVOKED = "Revoked"
 
 
+class PinSource(StrEnum):
+    """What has pinned a version: the reason of its condition Pinned."""
+
+    POLICY = "ByPolicy"
+    COMMAND = "ByCommand"
+
+
 TERMINAL_PHASES = (Phase.SUPERSEDED, Phase.FAILED, Phase.REVOKED)
 
 SERVED = "Served"  # condition type; absent from a version that was never held back from clients
 RESULTS_WITHDRAWN = "ResultsWithdrawn"  # condition type; absent unless evaluation results were deleted
+PINNED = "Pinned"  # condition type; absent from a version that was never pinned
 APPROVED = "Approved"  # reason of the Served condition after a manual approval
 
 # Reasons of the Ready condition of a Pending version whose last attempt failed.
@@ -158,7 +166,7 @@ class VersionStatus(FrozenModel):
         default=(),
         description="Ready: the release is built. Served: it has passed the release gate; absent if it was never held "
         "back. Revoked: an input was withdrawn. Stalled: the version is Superseded, Failed or Revoked. "
-        "ResultsWithdrawn: evaluation results were deleted.",
+        "ResultsWithdrawn: evaluation results were deleted. Pinned: clients get it in place of newer versions.",
     )
 
 
@@ -174,6 +182,17 @@ class ModelVersion(Resource):
     def is_served(self) -> bool:
         """Whether the version is Ready and not held back. Of several such versions, clients get `newest_served`."""
         return self.status.phase is Phase.READY and self.condition(SERVED).status != "False"
+
+    @property
+    def is_pinnable(self) -> bool:
+        """Whether the version is a finished model that has passed the gate."""
+        return self.is_served and self.status.is_last and not self.status.is_interim
+
+    @property
+    def pin_source(self) -> PinSource | None:
+        """What has pinned the version, even if it is no longer pinnable; None if nothing has."""
+        condition = self.condition(PINNED)
+        return PinSource(condition.reason) if condition.status == "True" else None
 
     @property
     def has_trouble(self) -> bool:
@@ -260,7 +279,14 @@ class ModelVersion(Resource):
 
 
 def newest_served(versions: Iterable[ModelVersion]) -> ModelVersion | None:
-    """Return the version that clients get: the newest Ready one that is not held back."""
+    """Return the version of one policy that clients get: the pinned one, or else the newest that has passed."""
+    candidates = list(versions)
+    pinned = (version for version in candidates if version.pin_source and version.is_pinnable)
+    return newest_ready(pinned) or newest_passed(candidates)
+
+
+def newest_passed(versions: Iterable[ModelVersion]) -> ModelVersion | None:
+    """Return the version that clients get without a pin: the newest Ready one that is not held back."""
     return newest_ready(version for version in versions if version.is_served)
 
 

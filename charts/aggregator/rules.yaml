@@ -334,7 +334,8 @@ groups:
           description: >-
             Clients of policy {{ $labels.policy }} in namespace {{ $labels.namespace }} lose their model at
             {{ $value | humanizeTimestamp }}, unless a new one is served by then. The column WAITING-FOR of `kubectl -n
-            {{ $labels.namespace }} get mergepolicies` says who is missing: ask them to connect daily.
+            {{ $labels.namespace }} get mergepolicies` says who is missing: ask them to connect daily. If the model is
+            pinned, the policy's condition Pinned names the version that clients get instead.
           runbook: docs/erasure.md#what-an-erasure-costs
       - alert: DataVectorJobsFailing
         # The threshold is explained at DataVectorVisitsRefused.

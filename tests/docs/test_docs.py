@@ -18,7 +18,7 @@ from aggregator.control.planning.withdrawn_results import NEEDS_APPROVAL
 from aggregator.receiver.metrics import Metrics
 from aggregator.resources.common import ConditionStatus, field_paths
 from aggregator.resources.policy import PolicySpec
-from aggregator.resources.version import RETRY_REASONS, Phase
+from aggregator.resources.version import RETRY_REASONS, Phase, PinSource
 from aggregator.settings import AggregatorSettings
 from datavector.apps.pacs.settings import ArchiveSettings
 from datavector.apps.serving.metrics import METRICS as SERVING_METRICS
@@ -258,9 +258,10 @@ def test_reference_lists_every_metric():
 
 def test_reference_lists_every_condition_and_reason():
     """The table is written by hand, because the reconciler has no list of its reasons."""
-    in_code = {NEEDS_APPROVAL, *RETRY_REASONS, *(phase.value for phase in Phase)}
+    in_code = {NEEDS_APPROVAL, *RETRY_REASONS, *(member.value for member in (*Phase, *PinSource))}
     for module in (
         "aggregator.control.planning.input_status",
+        "aggregator.control.planning.pins",
         "aggregator.control.planning.withdrawn_results",
         "aggregator.control.status.policy_status",
         "aggregator.resources.common",

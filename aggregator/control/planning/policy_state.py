@@ -16,7 +16,7 @@ from aggregator.resources.common import UNIX_EPOCH
 from aggregator.resources.policy import MergePolicy, MethodChoice
 from aggregator.resources.update import UpdateStatus
 from aggregator.resources.vector import DataVector
-from aggregator.resources.version import ModelVersion, Phase, newest_served
+from aggregator.resources.version import ModelVersion, Phase, newest_passed, newest_served
 from aggregator.store.restore_hold import RestoreHold
 from aggregator.store.scheduled_withdrawals import ScheduledWithdrawal
 from aggregator.store.updates import AgentStatus
@@ -152,6 +152,11 @@ class PolicyState:
     def served(self) -> ModelVersion | None:
         return newest_served(self.ready)
 
+    @cached_property
+    def newest_passed(self) -> ModelVersion | None:
+        """The version that would be served without a pin."""
+        return newest_passed(self.ready)
+
     @property
     def finished_model(self) -> ModelVersion | None:
         """The served version, unless it is interim."""
@@ -171,8 +176,9 @@ class PolicyState:
 
     @cached_property
     def held_at_gate(self) -> tuple[ModelVersion, ...]:
-        """The Ready versions that are newer than the served one, and so are held back."""
-        newer = self.merges[self.merges.index(self.served) + 1 :] if self.served in self.merges else self.merges
+        """The Ready versions that are newer than all that have passed, and so are held back."""
+        passed = self.newest_passed
+        newer = self.merges[self.merges.index(passed) + 1 :] if passed in self.merges else self.merges
         return tuple(version for version in newer if version.status.phase is Phase.READY and not version.is_served)
 
     # --- Hospitals

@@ -94,7 +94,7 @@ def _has_urgent_erasure(state: PolicyState, version: ModelVersion) -> bool:
     Without that exception, a series of erasures would let no update finish.
     """
     deadline = state.erasure_deadline(version)
-    served_until = state.erasure_deadline(state.served)
+    served_until = state.erasure_deadline(state.newest_passed)
     return deadline is not None and not (served_until and served_until < deadline)
 
 

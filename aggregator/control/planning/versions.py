@@ -12,6 +12,7 @@ from aggregator.control.job_runner import MAX_ATTEMPTS, JobFailure
 from aggregator.control.planning.actions import Action, RecordEvaluations, RunJob, SaveStatus, WakeAt
 from aggregator.control.planning.cohorts import missing_from_cohort
 from aggregator.control.planning.input_status import mark_quarantined
+from aggregator.control.planning.pins import plan_pin
 from aggregator.control.planning.policy_state import PolicyState
 from aggregator.control.planning.release_gate import (
     gate_caveat,
@@ -28,8 +29,8 @@ from aggregator.resources.version import (
     Evaluation,
     ModelVersion,
     Phase,
+    newest_passed,
     newest_ready,
-    newest_served,
     versions_to_evaluate,
 )
 
@@ -39,7 +40,9 @@ TRANSIENT_RETRY_DELAY = timedelta(seconds=30)
 def plan_versions(state: PolicyState, now: datetime) -> list[Action]:
     """Return the next actions that build, serve or retire a policy's versions, in execution order."""
     # 1. During a long outage, the aggregator may have missed withdrawals of consent. Do nothing until hospitals have
-    # had time to send them again.
+    # had time to send them again, except to follow a pin, whose version clients can download anyway.
+    if changes := plan_pin(state, now):
+        return changes
     if now < state.replay_grace_until:
         return [WakeAt(state.replay_grace_until)]
 
@@ -296,17 +299,18 @@ def _retire_left_behind(state: PolicyState, now: datetime) -> list[Action]:
 def _enforce_history_limit(state: PolicyState, now: datetime) -> list[Action]:
     """Retire the oldest Ready versions beyond `historyLimit`, except those that are still in use.
 
-    These are the served and the approved version, those that hospitals evaluate or retrain from, and the last version
-    from before a hospital joined, to which clients return if that hospital withdraws.
+    These are the served version, the one that follows its pin, those that the policy names, those that hospitals
+    evaluate or retrain from, and the last from before a hospital joined, to which clients return if it withdraws.
     """
     excess = [version for version in state.merges if version.status.phase is Phase.READY]
     del excess[-state.policy.spec.history_limit :]
     newest = newest_ready(state.ready)
     if not (excess and newest):
         return []
-    fallback = newest_served(version for version in state.ready if set(version.hospitals) < set(newest.hospitals))
-    in_use = (state.served, fallback, *versions_to_evaluate(state.ready))
-    kept = {state.policy.approved_version, *(version.name for version in in_use if version)}
+    fallback = newest_passed(version for version in state.ready if set(version.hospitals) < set(newest.hospitals))
+    in_use = (state.served, state.newest_passed, fallback, *versions_to_evaluate(state.ready))
+    kept = {state.policy.approved_version, state.policy.spec.pinned_version}
+    kept |= {version.name for version in in_use if version}
     if state.update:
         kept |= {state.update.version, state.update.pending_version}
     return [supersede(version, "older than historyLimit", now) for version in excess if version.name not in kept]

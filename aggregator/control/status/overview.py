@@ -10,7 +10,7 @@ from aggregator.resources.common import UNIX_EPOCH
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.update import Outcome
 from aggregator.resources.vector import DataVector
-from aggregator.resources.version import ModelVersion, Phase, newest_served, served_by_policy
+from aggregator.resources.version import PINNED, ModelVersion, Phase, newest_served, served_by_policy
 from aggregator.store.files import find_bases
 from aggregator.store.inbox import View
 from datavector.artifacts.base_model import BaseModelFolder
@@ -112,7 +112,8 @@ def _details(policy: MergePolicy) -> Iterator[str]:
         if update.awaited_hospitals:
             yield f"waiting for {format_list(update.awaited_hospitals, MAX_NAMES_IN_MESSAGE)}"
     for condition in policy.status.conditions:
-        if condition.status == "False" and condition.type not in (GUARDED, "ModelAvailable"):
+        is_problem = condition.status == "False" and condition.type not in (GUARDED, "ModelAvailable")
+        if is_problem or condition.type == PINNED:
             yield condition.message
 
 

@@ -9,13 +9,21 @@ from types import MappingProxyType
 
 from aggregator.control.planning.erasures import awaited_followers
 from aggregator.control.planning.input_status import QUARANTINE_REMEDY
+from aggregator.control.planning.pins import successor_of_pin, why_not_pinnable
 from aggregator.control.planning.policy_state import PolicyState
 from aggregator.control.planning.steps import keeping_images, top_up_hospitals
 from aggregator.control.planning.update_start import next_update
 from aggregator.control.status.sentence import describe_progress, describe_restore, fit
 from aggregator.resources.common import ConditionChanges, ConditionStatus, not_ready_conditions, ready_conditions
 from aggregator.resources.policy import NO_PURPOSE_MESSAGE, MergePolicy
-from aggregator.resources.version import RESULTS_WITHDRAWN, ModelVersion, Score, newest_ready, versions_to_evaluate
+from aggregator.resources.version import (
+    PINNED,
+    RESULTS_WITHDRAWN,
+    ModelVersion,
+    Score,
+    newest_ready,
+    versions_to_evaluate,
+)
 from aggregator.store.deny_list import unknown_names
 from aggregator.store.files import ambiguous_base_error, find_bases, object_name
 from aggregator.store.restore_hold import describe_hold
@@ -101,6 +109,7 @@ def with_policy_status(
         AGENTS_WORKING: _unless(_describe_failures(state), "AgentsFailing", "NoFailure"),
         ERASURES_DONE: _unless(_join(*_describe_erasures(state, now)), "ErasureOpen", "NoneOpen"),
         GUARDED: guarded,
+        PINNED: _pin_condition(state),
     }
     due = next_update(state, now)
     return state.policy.with_status(
@@ -173,6 +182,27 @@ def _describe_erasures(state: PolicyState, now: datetime) -> Iterator[str]:
         else:
             continue
         yield f"an erasure of {erasure.hospital} waits for {wait}, until {erasure.deadline:%Y-%m-%d %H:%M}Z"
+
+
+def _pin_condition(state: PolicyState) -> Change | None:
+    """Say whether a pin holds, and which version clients get when it ends. None if there is no pin."""
+    marked = next((version.name for version in state.versions if version.pin_source), None)
+    name = state.policy.spec.pinned_version or marked
+    if name is None:
+        return None
+    if reason := why_not_pinnable(state.by_name.get(name)):
+        served = state.served.name if state.served else "no model"
+        return "False", "PinIgnored", f"the pin is ignored, as {name} {reason}; clients get {served}"
+    successor = successor_of_pin(state)
+    if deadline := state.erasure_deadline(state.served):
+        then = successor.name if successor else "no model, unless a new one is ready by then"
+        ending = f"until an erasure revokes it at {deadline:%Y-%m-%d %H:%M}Z; clients then get {then}"
+        return "True", "UntilErasure", f"{name} is pinned {ending}"
+    is_behind = successor and successor.name != name
+    ending = (
+        f"without the pin, clients get {successor.name}" if successor and is_behind else "no newer model has passed"
+    )
+    return "True", "Pinned", f"{name} is pinned; {ending}"
 
 
 def format_score(score: Score) -> str:

@@ -53,7 +53,9 @@ def describe_progress(state: PolicyState, now: datetime) -> str:
         return f"{held[-1].name} is not served: {held[-1].condition(SERVED).message}"
     due = next_update(state, now)
     wait = f"; new data wait until {due.not_before:{TIME_FORMAT}}" if due.reason and due.not_before else ""
-    return f"{state.served.name} is served{wait}" if state.served else "no model is served"
+    if state.served is None:
+        return "no model is served"
+    return f"{state.served.name} is served{', as it is pinned' if state.served.pin_source else ''}{wait}"
 
 
 def _describe_step(state: PolicyState, update: UpdateStatus, now: datetime) -> str:

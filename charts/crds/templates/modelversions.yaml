@@ -373,7 +373,8 @@ spec:
               conditions:
                 description: 'Ready: the release is built. Served: it has passed the release gate; absent if it
                   was never held back. Revoked: an input was withdrawn. Stalled: the version is Superseded, Failed
-                  or Revoked. ResultsWithdrawn: evaluation results were deleted.'
+                  or Revoked. ResultsWithdrawn: evaluation results were deleted. Pinned: clients get it in place
+                  of newer versions.'
                 type: array
                 items:
                   description: A standard Kubernetes condition (https://kubernetes.io/docs/reference/using-api/,

@@ -508,14 +508,16 @@ class VisitReply(_message.Message):
     def __init__(self, said: _Optional[str] = ...) -> None: ...
 
 class DescribeReleaseRequest(_message.Message):
-    __slots__ = ("policy", "newest", "allow_none")
+    __slots__ = ("policy", "newest", "allow_none", "version")
     POLICY_FIELD_NUMBER: _ClassVar[int]
     NEWEST_FIELD_NUMBER: _ClassVar[int]
     ALLOW_NONE_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
     policy: str
     newest: bool
     allow_none: bool
-    def __init__(self, policy: _Optional[str] = ..., newest: _Optional[bool] = ..., allow_none: _Optional[bool] = ...) -> None: ...
+    version: str
+    def __init__(self, policy: _Optional[str] = ..., newest: _Optional[bool] = ..., allow_none: _Optional[bool] = ..., version: _Optional[str] = ...) -> None: ...
 
 class DescribeReleaseReply(_message.Message):
     __slots__ = ("version", "files")

@@ -319,8 +319,9 @@ def test_documented_manual_restore_pauses_serving(store, small_base, tmp_path):
 
 
 def test_embedded_aggregator_restores_empty_store_at_start(store, authority, tmp_path, monkeypatch):
-    async def serve_nothing(_receiver, _port, reconciling) -> None:
-        reconciling.close()
+    async def serve_nothing(_receiver, _port, *background) -> None:
+        for coroutine in background:
+            coroutine.close()
 
     monkeypatch.setattr("aggregator.embedded.main.serve", serve_nothing)
     policy = tmp_path / "policy.yaml"

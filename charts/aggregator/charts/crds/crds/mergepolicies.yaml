@@ -232,6 +232,11 @@ spec:
                     type: string
                     maxLength: 200
                     default: ''
+              pinnedVersion:
+                description: 'Version that clients get in place of newer ones: a finished model that has passed
+                  the gate. See docs/coordinate-hospitals.md#pin-a-version.'
+                type: string
+                pattern: ^[a-z0-9]([a-z0-9.-]{0,61}[a-z0-9])?$
               about:
                 description: Model card fields, such as the intended use; shown in reports.
                 type: object
@@ -680,7 +685,8 @@ spec:
                   StoreHasRoom: the store has room for another vector. Described: the intended use is stated. Guarded:
                   the deny list is valid. ConsentConfirmed: every contributor''s withdrawals have arrived since
                   the last restore. BaseModelCurrent: the base model is not retired. UploadsUsed: nothing is quarantined
-                  or left out. AgentsWorking: no member reports a failure. ErasuresDone: no erasure waits for anyone.'
+                  or left out. AgentsWorking: no member reports a failure. ErasuresDone: no erasure waits for anyone.
+                  Pinned: clients get the pinned version; absent without a pin.'
                 type: array
                 items:
                   description: A standard Kubernetes condition (https://kubernetes.io/docs/reference/using-api/,
