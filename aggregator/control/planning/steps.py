@@ -4,6 +4,8 @@ A member is awaited until it delivers, declines, has nothing new, is quarantined
 if its merge would have `minHospitals` and a cohort; evaluating, if that many contributors have sent results, or none is
 awaited. Between updates, only lost top-ups are asked for.
 
+An erasure revokes the served model at its deadline, so it gives each step a last date: see `ERASURE_CALENDAR`.
+
 Tests: tests/aggregator/control/planning/test_updates.py.
 """
 
@@ -22,6 +24,9 @@ from aggregator.resources.version import ModelVersion, Phase
 
 FIRST_MODEL_WAIT = timedelta(days=10)  # members often start on different days
 MAX_WAIT_FOR_ENOUGH = timedelta(days=35)  # some hospitals connect only once a month
+# The share of an erasure's period by which each step ends. Of 28 days, each gets over a week, as some hospitals connect
+# only weekly. The rest is for servers to switch to the new model.
+ERASURE_CALENDAR = {StepName.COLLECTING: 1 / 3, StepName.RETRAINING: 2 / 3, StepName.EVALUATING: 0.95}
 
 
 @dataclass(frozen=True)
@@ -92,7 +97,7 @@ def retrain(state: PolicyState, update: UpdateStatus, now: datetime) -> Step:
 
     willing = {name for name in asked if not decline_cause(name)}
     can_get_enough = len(willing | slots.keys()) >= min_hospitals and len(willing | new) >= state.cohort_size
-    is_skipped = not can_get_enough or now >= retraining_limit(update, now)
+    is_skipped = not can_get_enough or now >= retraining_limit(state, update, now)
     return Step(update.changed(missing_vectors=missing, waits_until=deadline), is_skipped, None, request)
 
 
@@ -110,6 +115,8 @@ def evaluate(state: PolicyState, update: UpdateStatus, now: datetime) -> Step:
     deadline = _deadline(state, update, now)
     if not has_enough and contributors.intersection(update.awaited_hospitals or ()):
         deadline = max(deadline, discard_future(update.step_started_at, now) + MAX_WAIT_FOR_ENOUGH)
+        if contributors & delivered:  # without any, the model would make no decisions, so haste gains nothing
+            deadline = _in_time_for_erasures(state, update, deadline, now)
     return Step(update.changed(waits_until=deadline), is_over=now >= deadline or not update.awaited_hospitals)
 
 
@@ -121,9 +128,9 @@ def request_between_updates(state: PolicyState) -> TrainingRequest | None:
     return TrainingRequest(generation=0, hospitals=_sequences(state, left_out))
 
 
-def retraining_limit(update: UpdateStatus, now: datetime) -> datetime:
+def retraining_limit(state: PolicyState, update: UpdateStatus, now: datetime) -> datetime:
     """Return when a retraining that still lacks enough is skipped."""
-    return discard_future(update.step_started_at, now) + MAX_WAIT_FOR_ENOUGH
+    return _in_time_for_erasures(state, update, discard_future(update.step_started_at, now) + MAX_WAIT_FOR_ENOUGH, now)
 
 
 def top_up_hospitals(state: PolicyState) -> set[str]:
@@ -180,7 +187,23 @@ def _quarantined(state: PolicyState, update: UpdateStatus) -> set[str]:
 
 
 def _deadline(state: PolicyState, update: UpdateStatus, now: datetime) -> datetime:
-    return discard_future(update.step_started_at, now) + state.policy.spec.generations.max_wait
+    """Return when a step that has enough stops waiting for members."""
+    deadline = discard_future(update.step_started_at, now) + state.policy.spec.generations.max_wait
+    return _in_time_for_erasures(state, update, deadline, now)
+
+
+def _in_time_for_erasures(state: PolicyState, update: UpdateStatus, end: datetime, now: datetime) -> datetime:
+    """Bring a step's `end` forward, for the erasures that will revoke the newest passed model or the update's own."""
+    merge = state.by_name.get(update.version)
+    for erasure in state.erasures:
+        if now >= erasure.deadline:
+            continue
+        period = erasure.deadline - erasure.requested_at
+        if merge and erasure.is_in(merge):  # another whole update has to follow this one
+            end = min(end, erasure.requested_at + period * ERASURE_CALENDAR[StepName.COLLECTING])
+        elif state.newest_passed and erasure.is_in(state.newest_passed):
+            end = min(end, erasure.requested_at + period * ERASURE_CALENDAR[update.step])
+    return end
 
 
 def _with_collecting_deadline(state: PolicyState, update: UpdateStatus, now: datetime) -> UpdateStatus:

@@ -70,13 +70,14 @@ def plan_update(state: PolicyState, now: datetime) -> list[Action]:
         step = retrain(state, update, now)
         if step.is_over and step.merge is None:
             return _enter(state, update, StepName.EVALUATING, now)
-        return [*_wait_or_merge(state, step, now), *_wake_at(retraining_limit(update, now), now)]
+        return [*_wait_or_merge(state, step, now), *_wake_at(retraining_limit(state, update, now), now)]
 
     # 6. Have the members evaluate the last model.
     if actions := mark_as_last(state, version, now):
         return actions
     step = evaluate(state, update, now)
-    if not step.is_over:
+    has_passed = version.is_served and not version.status.is_interim  # an erasure then no longer bounds the step
+    if not (step.is_over or has_passed):
         return _wait_or_merge(state, step, now)
 
     # 7. Finish the model, which fixes its thresholds. `versions` then decides on it, and so on the update's outcome.

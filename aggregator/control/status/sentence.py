@@ -66,7 +66,7 @@ def _describe_step(state: PolicyState, update: UpdateStatus, now: datetime) -> s
     start = f"{update.step}: {delivered} of {delivered + max(len(awaited), missing)} have {WORK[update.step]}"
     deadline = f"{update.waits_until:{TIME_FORMAT}}" if update.waits_until and now < update.waits_until else ""
     if not deadline and update.step is StepName.RETRAINING:
-        deadline = f"{retraining_limit(update, now):{TIME_FORMAT}}"
+        deadline = f"{retraining_limit(state, update, now):{TIME_FORMAT}}"
     if request and request.candidates and not (awaited and deadline):
         top_ups = format_count(request.top_ups, "top-up")
         return _naming(f"{start}; waiting for a cohort: {top_ups} from any of {{}}", request.candidates)

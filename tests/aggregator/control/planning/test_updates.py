@@ -503,6 +503,83 @@ def test_nothing_is_merged_until_hospitals_could_replay_their_withdrawals():
     assert planner.merges == ["a-1 b-1"]
 
 
+# --- An erasure's deadline
+
+
+def erasing(**spec) -> Planner:
+    """Return a second update, which has enough to merge. An erasure has just begun it, and has 30 days."""
+    planner = Planner.with_model(**spec)
+    planner.erase("a", within=30 * DAY)
+    planner.upload("ab")
+    return planner
+
+
+def test_steps_that_have_enough_end_in_time_for_an_erasure():
+    planner = erasing(generations={"waitSeconds": 30 * DAY}, historyLimit=1)
+    for step, days, work in (
+        (COLLECTING, 10, planner.retrain),
+        (RETRAINING, 10, planner.evaluate),
+        (EVALUATING, 8.5, str),
+    ):
+        planner.wait(days * DAY - 1)
+        assert planner.update.step is step
+        planner.wait(1)
+        assert planner.update.step is not step
+        work("ab")
+    assert planner.state.erasure_deadline(planner.state.served) is None
+
+
+def test_retraining_that_lacks_enough_is_skipped_in_time_for_an_erasure():
+    planner = erasing()
+    planner.wait(20 * DAY - 1)
+    assert planner.update.step is RETRAINING
+    planner.wait(1)
+    assert planner.update.step is EVALUATING
+
+
+@pytest.mark.parametrize(("evaluators", "step"), [("a", ENDED), ("d", EVALUATING), ("", EVALUATING)])
+def test_erasure_ends_an_evaluation_that_lacks_enough_only_with_a_contributors_results(evaluators, step):
+    planner = erasing()
+    planner.wait(20 * DAY)
+    planner.evaluate(evaluators)
+    planner.wait(8.5 * DAY - 1)
+    assert planner.update.step is EVALUATING
+    planner.wait(1)
+    assert planner.update.step is step
+
+
+def test_erasure_never_ends_a_collection_that_lacks_enough():
+    planner = Planner.with_model()
+    planner.erase("a", within=30 * DAY)
+    planner.upload("a")
+    planner.wait(29 * DAY)
+    assert (planner.update.step, planner.candidates) == (COLLECTING, "bc")
+
+
+def test_update_whose_model_a_second_erasure_revokes_leaves_time_for_the_next():
+    planner = erasing()
+    planner.wait(DAY)
+    planner.erase("b", within=30 * DAY)
+    planner.wait(10 * DAY)
+    assert (planner.update.number, planner.update.step) == (2, EVALUATING)
+
+
+def test_erasure_whose_deadline_has_passed_bounds_no_step():
+    planner = Planner.with_model()
+    planner.erase("a", within=0)
+    planner.upload("abc")
+    planner.wait(30 * DAY)
+    assert planner.update.step is RETRAINING
+
+
+def test_erasure_that_is_in_no_model_bounds_no_step():
+    planner = collecting("abc")
+    planner.upload("d")
+    planner.erase("d", within=3 * DAY)
+    planner.wait(2.9 * DAY)
+    assert planner.update.step is RETRAINING
+
+
 # --- What clients get
 
 
