@@ -62,11 +62,9 @@ def plan_round(snapshot: Snapshot, now: datetime, *, failed_scopes: Collection[s
             return {STATUS_SCOPE: status_changes}
 
     # 3. Delete the evaluation results that hospitals have withdrawn. A restore may bring them back.
-    deletions: dict[str, list[Action]] = {}
-    for scope, action in _plan_result_deletions(snapshot, now):
-        # Results withdrawn from two versions can both make the same model need manual approval. Plan that only once.
-        if scope not in failed_scopes and [action] not in deletions.values():
-            deletions[scope] = [action]
+    deletions = {
+        scope: [action] for scope, action in _plan_result_deletions(snapshot, now) if scope not in failed_scopes
+    }
     if deletions:
         return deletions
 
@@ -142,13 +140,8 @@ def _plan_result_deletions(snapshot: Snapshot, now: datetime) -> Iterator[tuple[
     gates = {policy.name: policy.spec.gate for policy in snapshot.policies}
     for version in snapshot.versions:
         if hospitals := snapshot.withdrawn_results.get(version.name):
-            policy = version.spec.policy_ref
-            siblings = (other for other in snapshot.versions if other.spec.policy_ref == policy)
-            ready = [other for other in siblings if other.status.phase is Phase.READY]
-            yield (
-                f"the results of {version.name}",
-                plan_result_deletion(version, hospitals, gates.get(policy), ready, now),
-            )
+            gate = gates.get(version.spec.policy_ref)
+            yield f"the results of {version.name}", plan_result_deletion(version, hospitals, gate, now)
 
 
 def _plan_cleanup(snapshot: Snapshot, now: datetime) -> dict[str, list[Action]]:

@@ -8,7 +8,6 @@ Each check returns a human-readable reason, or an empty string if the version pa
 that clients currently get, or None.
 """
 
-import math
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
@@ -18,14 +17,17 @@ from aggregator.resources.policy import GateCriterion, ReleaseGate
 from aggregator.resources.version import ModelVersion
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.evaluation.class_pairs import describe_unranked_pairs, find_unranked_pairs
-from datavector.evaluation.contradictions import plausible
 from datavector.evaluation.patient_counts import EvaluationResults
-from datavector.evaluation.roc import MIN_PATIENTS, ScoreHistograms, StratifiedScores, at_threshold, operating_points
-from datavector.release.pooled_results import pool_scores, stratify_scores
+from datavector.evaluation.roc import MIN_PATIENTS, ScoreHistograms, StratifiedScores, at_threshold
+from datavector.release.pooled_results import stratify_scores
 from datavector.utils.console import format_count, format_list
 
 ResultsByHospital = Mapping[str, EvaluationResults]
 """The evaluation results of one version, by the name of the hospital that sent them."""
+
+# Each metric is the share of patients who get the right decision, `positive` or `negative`. At the other threshold it
+# would be about 95% or 90% for any model, as that is how thresholds are chosen.
+THRESHOLD_OF = {"sensitivity": "specificity90", "specificity": "sensitivity95"}
 
 
 class _ClassScores(NamedTuple):
@@ -33,13 +35,12 @@ class _ClassScores(NamedTuple):
 
     Attributes:
         class_index: The position of that class in the class list of the version's base model.
+        thresholds: The version's thresholds for that class, by name, as its clients get them.
     """
 
     results: ResultsByHospital
     class_index: int
-    # The class's high-sensitivity threshold in the model's published files, or None if they have none. It is the
-    # fallback for when `results` cover too few patients to choose a threshold.
-    released_threshold: float | None
+    thresholds: Mapping[str, float]
 
     def histograms(self, hospitals: Collection[str]) -> ScoreHistograms:
         """Sum these hospitals' score histograms. Shape (2, bins): negative patients, then positive ones."""
@@ -47,11 +48,8 @@ class _ClassScores(NamedTuple):
         histograms = [by_class[self.class_index] for by_class in scores if by_class is not None]
         return np.sum(histograms, axis=0) if histograms else np.zeros((2, 1), dtype=np.int64)
 
-    def threshold(self) -> float | None:
-        """Return the score threshold that aims at 95% sensitivity for this class, or None if there is none."""
-        pooled = pool_scores(plausible(self.results.values()))
-        points = {} if pooled is None else operating_points(*pooled[self.class_index])
-        return points["sensitivity95"].threshold if points else self.released_threshold
+    def can_measure(self, criterion: GateCriterion) -> bool:
+        return criterion.measure == "auroc" or THRESHOLD_OF[criterion.measure] in self.thresholds
 
     def stratified(self, hospitals: Collection[str]) -> StratifiedScores:
         """Return the class's scores separately for each of these hospitals. At least one must have sent histograms."""
@@ -116,10 +114,12 @@ def gate_failure_reason(
     results = {hospital: result for hospital, result in all_results.items() if result.scores is not None}
     if len(results) < gate.min_hospitals:
         return f"{len(results)} of {gate.min_hospitals} hospitals have evaluated it"
+    if version.status.is_interim and any(criterion.measure in THRESHOLD_OF for criterion in gate.demands):
+        return "it waits for the end of its update, which fixes its thresholds"
 
     def class_scores(model: ModelVersion, by_hospital: ResultsByHospital, label: str) -> _ClassScores:
         index = bases[model.spec.base_model_ref].classes.index(label)
-        return _ClassScores(by_hospital, index, thresholds.get(model.name, {}).get(label, {}).get("sensitivity95"))
+        return _ClassScores(by_hospital, index, thresholds.get(model.name, {}).get(label, {}))
 
     reasons = []
     for criterion in gate.demands:
@@ -172,31 +172,28 @@ def _check_criterion(criterion: GateCriterion, scores: _ClassScores, served: _Cl
     `criterion.least` is the metric's minimum. `criterion.most_below` is how far the metric may fall below that of the
     `served` model, at the hospitals that evaluated both models.
 
-    Sensitivity and specificity are measured at the served model's high-sensitivity threshold, because clients have
-    configured that threshold. If there is none, the new model's threshold is used.
+    Each model is measured at its own thresholds. A served model that has none makes no decisions to compare with.
     """
     if shortage := _describe_shortage(criterion, scores, scores.results):
         return f"it was evaluated on {shortage}"
     metric_name = f"its {criterion.measure} for {criterion.label}"
-    thresholds = (version.threshold() for version in (served, scores) if version)
-    threshold = next((value for value in thresholds if value is not None), math.nan)
-    if math.isnan(threshold) and criterion.measure != "auroc":
-        return f"{metric_name} cannot be measured, as too few results can choose a threshold"
+    if not scores.can_measure(criterion):
+        return f"{metric_name} cannot be measured, as its contributors' results are too few to choose thresholds"
     scope = " within hospitals" if criterion.measure == "auroc" else ""
 
     if criterion.least is not None:
-        value = _compute_metric(criterion, scores, scores.results, threshold)
+        value = _compute_metric(criterion, scores, scores.results)
         if value < criterion.least:
             return f"{metric_name} is {value:.3f}{scope}, but {criterion.least:g} is required"
-    if criterion.most_below is None or served is None:
+    if criterion.most_below is None or served is None or not served.can_measure(criterion):
         return ""
 
     common_hospitals = scores.results.keys() & served.results.keys()
     for version_scores in (scores, served):
         if shortage := _describe_shortage(criterion, version_scores, common_hospitals):
             return f"it can be compared with the served version on {shortage}"
-    value = _compute_metric(criterion, scores, common_hospitals, threshold)
-    served_value = _compute_metric(criterion, served, common_hospitals, threshold)
+    value = _compute_metric(criterion, scores, common_hospitals)
+    served_value = _compute_metric(criterion, served, common_hospitals)
     if served_value - value > criterion.most_below:
         comparison = f"that of the served version {served_value:.3f} at the same hospitals"
         return f"{metric_name} is {value:.3f}{scope}, and {comparison}"
@@ -216,11 +213,9 @@ def _describe_shortage(criterion: GateCriterion, scores: _ClassScores, hospitals
     return f"only {patients}{scope} ({MIN_PATIENTS} of each are needed)"
 
 
-def _compute_metric(
-    criterion: GateCriterion, scores: _ClassScores, hospitals: Collection[str], threshold: float
-) -> float:
+def _compute_metric(criterion: GateCriterion, scores: _ClassScores, hospitals: Collection[str]) -> float:
     if criterion.measure == "auroc":
         return scores.stratified(hospitals).area
     negatives, positives = scores.histograms(hospitals)
-    point = at_threshold(negatives, positives, threshold)
+    point = at_threshold(negatives, positives, scores.thresholds[THRESHOLD_OF[criterion.measure]])
     return point.sensitivity.value if criterion.measure == "sensitivity" else point.specificity.value

@@ -5,29 +5,25 @@ Withdrawing results does not by itself revoke a model, because its weights do no
 Tests: tests/aggregator/control/planning/test_release_gate.py.
 """
 
-from collections.abc import Collection, Iterator, Set
+from collections.abc import Set
 from datetime import datetime
 
 from aggregator.control.planning.actions import Action, RecordEvaluations, SaveStatus
 from aggregator.resources.policy import ReleaseGate
-from aggregator.resources.version import RESULTS_WITHDRAWN, Evaluation, ModelVersion, Phase, newest_served
+from aggregator.resources.version import RESULTS_WITHDRAWN, Evaluation, ModelVersion, Phase
 
 # A reason of a version's status condition RESULTS_WITHDRAWN. It means: serve this version only after manual approval.
 NEEDS_APPROVAL = "NeedsApproval"
 
 
-def plan_result_deletion(
-    version: ModelVersion, hospitals: Set[str], gate: ReleaseGate | None, ready: Collection[ModelVersion], now: datetime
-) -> Action:
+def plan_result_deletion(version: ModelVersion, hospitals: Set[str], gate: ReleaseGate | None, now: datetime) -> Action:
     """Return the next action towards deleting these hospitals' evaluation results from a model version.
 
-    If the version is Ready, the deletion takes several actions, one per call. The first ones set the status condition
-    RESULTS_WITHDRAWN: on any unserved version that `gate` judges by these results, and on `version` itself. The last
-    action, `RecordEvaluations`, deletes the results.
+    If the version is Ready, the deletion takes two actions, one per call. The first sets its condition
+    RESULTS_WITHDRAWN. The second, `RecordEvaluations`, deletes the results.
 
     Args:
         gate: The policy's quality criteria for serving a version, or None if it has none.
-        ready: All Ready versions of the same policy.
     """
     evaluation = version.status.evaluation or Evaluation()
     # If the version is not Ready, only its status needs to change. Clients cannot download such a version, and the
@@ -39,29 +35,11 @@ def plan_result_deletion(
 
     # A model may be failing the quality criteria (`gate`) because of the withdrawn results. Deleting bad results must
     # not let that model pass, so require manual approval for it from now on.
-    if gate and not hospitals.isdisjoint(evaluation.hospitals):
-        for held in _judged_by_results_of(version, gate, ready):
-            if not approval_reason(held):
-                return _mark(held, NEEDS_APPROVAL, now)
+    is_held_on_results = gate and len(evaluation.hospitals) >= gate.min_hospitals and not version.is_served
+    if is_held_on_results and not hospitals.isdisjoint(evaluation.hospitals) and not approval_reason(version):
+        return _mark(version, NEEDS_APPROVAL, now)
     is_marked = bool(version.condition(RESULTS_WITHDRAWN).reason)
     return RecordEvaluations(version.name) if is_marked else _mark(version, "Erased", now)
-
-
-def _judged_by_results_of(
-    version: ModelVersion, gate: ReleaseGate, ready: Collection[ModelVersion]
-) -> Iterator[ModelVersion]:
-    """Yield the unserved models for which passing the release `gate` depends on the evaluation results of `version`.
-
-    Usually the only candidate is `version` itself. But if `version` is the served model and the gate checks sensitivity
-    or specificity, every model in `ready` is a candidate, because the results of `version` set the threshold for both
-    metrics. A candidate is yielded if it is not served and at least `gate.min_hospitals` hospitals have evaluated it.
-    """
-    has_criterion_at_threshold = any(criterion.measure != "auroc" for criterion in gate.demands)
-    gives_threshold = has_criterion_at_threshold and version == newest_served(ready)
-    for other in ready if gives_threshold else [version]:
-        evaluation = other.status.evaluation
-        if evaluation and len(evaluation.hospitals) >= gate.min_hospitals and not other.is_served:
-            yield other
 
 
 def _mark(version: ModelVersion, reason: str, now: datetime) -> Action:

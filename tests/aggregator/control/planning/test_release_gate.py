@@ -7,12 +7,14 @@ import numpy as np
 import pytest
 
 from aggregator.control.planning.policy_state import PolicyState
+from aggregator.control.planning.release_gate import gate_failure_reason
 from aggregator.control.planning.versions import plan_versions
 from aggregator.control.planning.withdrawn_results import approval_reason, plan_result_deletion
 from aggregator.resources.policy import GateCriterion, MergePolicy
 from aggregator.resources.version import SERVED, ModelVersion, Phase, newest_served
 from aggregator.store.restore_hold import RestoreHold
 from datavector.evaluation.patient_counts import EvaluationResults, evaluate_logits
+from datavector.evaluation.roc import operating_points
 from datavector.labels import Classes
 from tests.aggregator.control.planning.gate_samples import CAMERA_ONLY, camera_results, gated
 from tests.aggregator.control.states import EAST, JOB_REPORT, NORTH, SOUTH, state_of
@@ -20,6 +22,7 @@ from tests.aggregator.samples import BASE, at, evaluation, policy, version
 
 CLASSES = Classes(("nevus", "melanoma"))
 BASE_WITH_CLASSES = replace(BASE, classes=CLASSES)
+THRESHOLDS = {"melanoma": {"sensitivity95": 0.5, "specificity90": 0.5}}
 
 
 def results(missed: int, *, patients: int = 40) -> EvaluationResults:
@@ -40,9 +43,8 @@ def state_with_candidate(
         "no hospital has evaluated it yet", now=at(600)
     )
     by_version = {old.name: (evaluations or {}).get("old", {}), new.name: (evaluations or {}).get("new", {})}
-    return state_of(
-        merge_policy, (NORTH, SOUTH, EAST), (old, new), base=BASE_WITH_CLASSES, evaluation_results=by_version
-    )
+    state = state_of(merge_policy, (NORTH, SOUTH, EAST), (old, new), base=BASE_WITH_CLASSES)
+    return replace(state, evaluation_results=by_version, thresholds=dict.fromkeys(by_version, THRESHOLDS))
 
 
 def settle(state: PolicyState) -> tuple[PolicyState, ModelVersion]:
@@ -273,21 +275,59 @@ def test_status_names_the_classes_that_the_gates_auroc_never_ranks(signal, is_se
 SENSITIVITY = {"label": "melanoma", "measure": "sensitivity", "least": 0.9}
 
 
-def test_gate_measures_at_the_reference_sets_threshold_if_clients_get_that():
-    state = state_with_candidate(gated(demands=[SENSITIVITY]), {"new": {"north": results(10), "south": results(10)}})
-    assert settle(state)[1].is_served, "at its own threshold"
-    assert not settle(replace(state, thresholds={state.versions[0].name: {"melanoma": {"sensitivity95": 0.5}}}))[
-        1
-    ].is_served
+def normal_scores(healthy: float, ill: float) -> dict[str, EvaluationResults]:
+    """Return two hospitals' results of a model whose logits have these means."""
+    labels = np.repeat([0, 1], 500)
+    logits = np.random.default_rng(0).normal(np.where(labels, ill, healthy))
+    return dict.fromkeys(("north", "south"), evaluate_logits(labels, np.outer(logits, [0, 1])))
 
 
-@pytest.mark.parametrize(("measure", "needs_approval"), [("sensitivity", True), ("auroc", False)])
-def test_withdrawal_that_moves_the_served_threshold_does_not_open_the_gate(measure, needs_approval):
+@pytest.mark.parametrize("measure", ["sensitivity", "specificity"])
+@pytest.mark.parametrize(
+    ("healthy", "ill", "is_served"),
+    [(-3, -2.3, False), (2.3, 3, False), (-6, -2, True), (2, 6, True)],
+    ids=["worse, lower scores", "worse, higher scores", "better, lower scores", "better, higher scores"],
+)
+def test_gate_compares_each_model_at_its_own_thresholds(measure, healthy, ill, is_served):
+    merge_policy = gated(demands=[{"label": "melanoma", "measure": measure, "mostBelow": 0.02}])
+    state = state_with_candidate(merge_policy, {"old": normal_scores(-1.5, 1.5), "new": normal_scores(healthy, ill)})
+    thresholds = {}
+    for name, by_hospital in state.evaluation_results.items():
+        points = operating_points(*by_hospital["north"].scores[1])
+        thresholds[name] = {"melanoma": {point: points[point].threshold for point in points}}
+    assert settle(replace(state, thresholds=thresholds))[1].is_served == is_served
+
+
+@pytest.mark.parametrize("measure", ["sensitivity", "specificity"])
+@pytest.mark.parametrize(("low", "high", "is_served"), [(0.5, 0.5, True), (0.001, 0.999, False)])
+def test_indeterminate_decisions_count_for_neither_metric(measure, low, high, is_served):
     merge_policy = gated(demands=[SENSITIVITY | {"measure": measure}])
-    old, new = state_with_candidate(merge_policy).versions
-    ready = [
-        old.with_status(evaluation=evaluation(west=True)),
-        new.with_status(evaluation=evaluation(north=False, south=False)),
-    ]
-    action = plan_result_deletion(ready[0], {"west"}, merge_policy.spec.gate, ready, at(700))
+    state = state_with_candidate(merge_policy, {"new": {"north": results(0), "south": results(0)}})
+    thresholds = {state.versions[1].name: {"melanoma": {"sensitivity95": low, "specificity90": high}}}
+    assert settle(replace(state, thresholds=thresholds))[1].is_served == is_served
+
+
+def test_gate_holds_a_version_without_thresholds_and_compares_with_no_such_version():
+    good = {"north": results(0), "south": results(0)}
+    merge_policy = gated(demands=[SENSITIVITY | {"mostBelow": 0}])
+    state = state_with_candidate(merge_policy, {"new": good})
+    old, new = state.versions
+    assert not settle(replace(state, thresholds={old.name: THRESHOLDS}))[1].is_served
+    assert settle(replace(state, thresholds={new.name: THRESHOLDS}))[1].is_served
+
+
+@pytest.mark.parametrize(("measure", "passes"), [("sensitivity", False), ("auroc", True)])
+def test_first_model_passes_at_its_thresholds_only_once_they_are_fixed(measure, passes):
+    gate = gated(demands=[SENSITIVITY | {"measure": measure}]).spec.gate
+    interim = version(policy(), NORTH, SOUTH, phase=Phase.READY, is_interim=True)
+    by_version = {interim.name: {"north": results(0), "south": results(0)}}
+    bases = {BASE.digest: BASE_WITH_CLASSES}
+    assert bool(gate_failure_reason(interim, None, gate, bases, by_version, {interim.name: THRESHOLDS})) != passes
+
+
+@pytest.mark.parametrize(("index", "needs_approval"), [(0, False), (1, True)], ids=["served", "held"])
+def test_withdrawal_of_a_held_versions_results_does_not_open_the_gate(index, needs_approval):
+    merge_policy = gated(demands=[SENSITIVITY])
+    evaluated = state_with_candidate(merge_policy).versions[index].with_status(evaluation=evaluation(a=True, b=False))
+    action = plan_result_deletion(evaluated, {"a"}, merge_policy.spec.gate, at(700))
     assert bool(approval_reason(action.resource)) == needs_approval
