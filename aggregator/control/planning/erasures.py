@@ -13,7 +13,7 @@ from typing import NamedTuple
 from aggregator.control.planning.actions import Action, CarryOutErasure, SaveErasure, WakeAt
 from aggregator.control.planning.policy_state import PolicyState
 from aggregator.control.planning.snapshot import Snapshot
-from aggregator.resources.version import SERVED, ModelVersion, Phase, served_by_policy
+from aggregator.resources.version import PINNED, SERVED, ModelVersion, Phase, served_by_policy
 from aggregator.store.scheduled_withdrawals import ScheduledWithdrawal
 
 HANDOVER = timedelta(minutes=2)  # for servers to fetch and load the replacement
@@ -49,6 +49,8 @@ def awaited_followers(erasure: ScheduledWithdrawal, state: PolicyState, now: dat
     later = merges[merges.index(state.by_name[holding[0]]) :] if holding else []
     replacements = (version for version in later if version.name not in holding and _was_served(version))
     replaced_at = min(map(_served_since, replacements), default=None)
+    if replaced_at:  # a pin may have kept clients from the replacement
+        replaced_at = max(replaced_at, *(version.condition(PINNED).last_transition_time for version in merges))
     until = replaced_at + state.policy.spec.generations.max_wait if replaced_at else erasure.deadline
     hospitals = {name for name, agent in state.agents.items() if now < until and {*holding} & {*agent.releases}}
     return Followers(hospitals, until)

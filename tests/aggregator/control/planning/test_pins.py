@@ -2,9 +2,12 @@
 
 import pytest
 
+from aggregator.control.planning.actions import WakeAt
 from aggregator.resources.update import Outcome, StepName
 from aggregator.resources.version import PINNED, Phase
+from tests.aggregator.control.planning.test_erasures import next_action
 from tests.aggregator.control.states import DAY, Planner
+from tests.aggregator.samples import at
 
 
 def update(planner: Planner, hospitals: str = "abc") -> str:
@@ -116,3 +119,14 @@ def test_status_names_the_version_that_clients_get_once_an_erasure_ends_the_pin(
     assert replacement in planner.state.policy.condition(PINNED).message
     planner.withdraw("a", "a-1", "a-2", "a-3", "a-4")
     assert pin_status(planner) == ("PinIgnored", replacement)
+
+
+def test_erasure_waits_for_the_end_of_a_pin_and_then_for_hospitals_to_switch():
+    planner, first, _ = pinned_back()
+    planner.report("c", releases=(first,))
+    planner.erase("a")
+    update(planner)
+    planner.wait(5 * DAY)
+    assert next_action(planner) == WakeAt(planner.state.erasures[0].deadline)
+    planner.edit(pinnedVersion=None)
+    assert next_action(planner) == WakeAt(at(planner.seconds + DAY))
