@@ -273,6 +273,13 @@ podLabels: {}
 # More environment variables, as a list of {name: ..., value: ...}.
 extraEnv: []
 
+# More volumes of the agent's Pods, such as a second share of images. A claim is read-only unless it says otherwise.
+extraVolumes: []
+
+# Where the agent mounts them, as a list of {name: ..., mountPath: ..., readOnly: true}. A manifest names their files by
+# absolute paths.
+extraVolumeMounts: []
+
 # Seconds that the agent has to stop at a safe point. A killed agent resumes from its last checkpoint.
 terminationGracePeriodSeconds: 60
 
@@ -356,6 +363,11 @@ serving:
     storageClassName: ""
     # Name of a PersistentVolumeClaim to use instead of a new one.
     existingClaim: ""
+  # Inference on an NVIDIA GPU.
+  gpu:
+    # Give the server one gpu.resource, beside the agent's. Both share a node, which nodeSelector must name. With one
+    # GPU, train on the CPU, or turn on the device plugin's time-slicing.
+    enabled: false
   # CPU and memory, for the default model. Images in requests need memory too.
   resources:
     requests:

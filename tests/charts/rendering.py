@@ -183,7 +183,7 @@ AGGREGATORS: dict[str, Json] = {
     },
     "serving on a gpu": {
         **AGGREGATOR,
-        "serving": {**SERVING, "gpu": {"enabled": True, "runtimeClassName": "nvidia"}},
+        "serving": {**SERVING, "gpu": {"enabled": True, "runtimeClassName": "nvidia"}, "nodeSelector": {"pool": "gpu"}},
     },
     "serving on any node": {
         "serving": {"enabled": True, "open": True, "policy": "trial", "replicas": 2, "autoscaling": {"enabled": True}},

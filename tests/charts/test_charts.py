@@ -557,8 +557,28 @@ def test_serving_gpu_gives_one_gpu_to_the_server_container_only(helm: Path):
     spec = pod(objects, "north-serving")["spec"]
     assert spec["containers"][0]["resources"]["limits"] == {"memory": "4Gi", "nvidia.com/gpu": 1}
     assert spec["runtimeClassName"] == "nvidia"
-    assert json.dumps(objects).count("nvidia.com/gpu") == 1
+    assert json.dumps(objects).count('"nvidia.com/gpu": 1') == 1
     assert json.dumps(objects).count("datavector-aggregator-gpu") == 1
+
+
+def test_gpu_server_on_the_stores_node_needs_a_node_selector(helm: Path):
+    values = {**AGGREGATOR, "serving": {"enabled": True, "open": True, "gpu": {"enabled": True}}}
+    with pytest.raises(HelmFailed, match=r"serving\.policy"):
+        render(helm, "aggregator", values)
+    objects = render(helm, "aggregator", values, "--set=serving.policy=trial,serving.gpu.resource=nvidia.com/mig-1g")
+    tolerated = [toleration["key"] for toleration in pod(objects, "north-serving")["spec"]["tolerations"]]
+    assert tolerated == ["nvidia.com/gpu", "nvidia.com/mig-1g"]
+    assert "tolerations" not in pod(objects, "north-receiver")["spec"]
+
+
+def test_agent_and_preflight_mount_further_claims_read_only(helm: Path):
+    mount = {"name": "archive", "mountPath": "/archive", "readOnly": True}
+    volumes = [{"name": "archive", "persistentVolumeClaim": {"claimName": "archive"}}, {"name": "x", "emptyDir": {}}]
+    objects = render(helm, "agent", {**AGENTS["three values"], "extraVolumes": volumes, "extraVolumeMounts": [mount]})
+    for spec in (agent_pod(objects)["spec"], find(objects, "Pod")["spec"]):
+        assert spec["containers"][0]["volumeMounts"][-1] == mount
+        assert spec["volumes"][-2]["persistentVolumeClaim"] == {"claimName": "archive", "readOnly": True}
+        assert spec["volumes"][-1] == volumes[-1]
 
 
 def test_serving_gpu_rolls_out_without_a_spare_gpu(helm: Path):

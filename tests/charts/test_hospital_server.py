@@ -13,6 +13,7 @@ from tests.charts.rendering import AGENT, AGENTS, SERVING, HelmFailed, environme
 from tests.integration.processes import ROOT
 
 FULL = AGENTS["serving"]
+GPU = "nvidia.com/gpu"
 
 
 def server_of(objects):
@@ -61,6 +62,18 @@ def test_init_container_leaves_a_writable_folder_and_keeps_its_models(helm, tmp_
 def test_read_write_many_frees_the_server_from_the_agents_node(helm):
     objects = render(helm, "agent", {**FULL, "state": {"accessModes": ["ReadWriteMany"]}})
     assert server_of(objects)["affinity"] == pod_of(find(objects, "CronJob"))["spec"]["affinity"] == FULL["affinity"]
+
+
+def test_server_with_a_gpu_requires_it_and_must_name_its_nodes(helm):
+    options = "--set=serving.gpu.enabled=true,gpu.count=0,gpu.runtimeClassName=nvidia"
+    pod = server_of(render(helm, "agent", FULL, options))
+    (container,) = pod["containers"]
+    assert (container["resources"]["limits"], pod["runtimeClassName"]) == ({"memory": "4Gi", GPU: 1}, "nvidia")
+    assert GPU not in pod["initContainers"][0]["resources"]["limits"]
+    variables = environment({"spec": pod})
+    assert (variables["DATAVECTOR_REQUIRE_GPU"], "NVIDIA_VISIBLE_DEVICES" in variables) == ("1", False)
+    with pytest.raises(HelmFailed, match="nodeSelector"):
+        render(helm, "agent", {**FULL, "nodeSelector": {}, "affinity": {}}, options)
 
 
 def test_cronjob_with_a_gpu_must_name_its_nodes_unless_it_is_suspended(helm):

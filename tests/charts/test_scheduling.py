@@ -156,6 +156,22 @@ def test_servers_leave_the_store_for_a_gpu_pool_and_stay_up_when_the_store_moves
     assert cluster.get(f"deployments/{SERVERS}")["spec"] == before
 
 
+@pytest.mark.parametrize(
+    ("value", "store_node"), [("policy=trial", {"old", "new"}), ("nodeSelector.pool=gpu", {"gpu"})]
+)
+def test_gpu_server_reaches_a_tainted_pool_without_tolerations_in_the_values(cluster, value, store_node):
+    values = f"serving.enabled=true,serving.open=true,serving.gpu.enabled=true,serving.{value}"
+    cluster.run(f"helm install aggregator charts/aggregator --set {values}")
+    assert cluster.roll_out(SERVERS) == ["gpu"]
+    assert {*cluster.roll_out("aggregator-receiver"), *cluster.roll_out("aggregator-operator")} <= store_node
+
+
+def test_hospitals_gpu_server_and_its_agent_reach_a_tainted_pool(cluster):
+    values = f"{HOSPITAL_WITH_SERVER},serving.gpu.enabled=true,nodeSelector.pool=gpu"
+    cluster.run(f"helm install south charts/agent --set {values}")
+    until(lambda: cluster.nodes_of("south") == ["gpu"] * 2, "both Pods on the GPU node", interval=0.3)
+
+
 @pytest.mark.parametrize("pause", ["none", "documented", "scaled"])
 def test_adding_a_gpu_moves_a_hospitals_agent_and_server(cluster, pause):
     cluster.run(f"helm install south charts/agent --set {HOSPITAL_WITH_SERVER}")

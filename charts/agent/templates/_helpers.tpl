@@ -160,6 +160,9 @@ securityContext:
     - {name: tls, mountPath: /tls, readOnly: true}
     - {name: tmp, mountPath: /tmp}
     - {name: shm, mountPath: /dev/shm}
+    {{- with $root.Values.extraVolumeMounts }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
 {{- end -}}
 
 {{- define "agent.podMetadata" -}}
@@ -194,9 +197,14 @@ securityContext:
 nodeSelector:
   {{- toYaml . | nindent 2 }}
 {{- end }}
-{{- /* A cluster adds this toleration only to Pods that request a GPU, but the others need the same volume. */}}
-{{- $gpuTaint := dict "key" .Values.gpu.resource "operator" "Exists" "effect" "NoSchedule" }}
-{{- with concat .Values.tolerations (gt (int .Values.gpu.count) 0 | ternary (list $gpuTaint) list) | uniq }}
+{{- $tolerations := .Values.tolerations }}
+{{- if or (int .Values.gpu.count) (and .Values.serving.enabled .Values.serving.gpu.enabled) }}
+{{- /* A cluster adds such a toleration only to Pods that request a GPU, but the others need the same volume. */}}
+{{- range list "nvidia.com/gpu" .Values.gpu.resource }}
+{{- $tolerations = append $tolerations (dict "key" . "operator" "Exists" "effect" "NoSchedule") }}
+{{- end }}
+{{- end }}
+{{- with uniq $tolerations }}
 tolerations:
   {{- toYaml . | nindent 2 }}
 {{- end }}
@@ -215,6 +223,10 @@ volumes:
     emptyDir: {}
   - name: shm
     emptyDir: {medium: Memory, sizeLimit: {{ .Values.sharedMemory }}}
+  {{- range deepCopy .Values.extraVolumes }}
+  {{- with .persistentVolumeClaim }}{{ if not (hasKey . "readOnly") }}{{ $_ := set . "readOnly" true }}{{ end }}{{ end }}
+  - {{ toJson . }}
+  {{- end }}
 {{- end -}}
 
 {{/* The spec of Pods that train. */}}

@@ -36,6 +36,7 @@
 {{- if and $pacs.enabled (not (and $pacs.senders $pacs.results.aeTitle (regexMatch ".:[0-9]+$" $pacs.results.address))) }}{{ fail "serving.pacs needs senders, results.aeTitle and results.address (host:port): see docs/personalised-model.md#serve-in-the-hospital" }}{{ end -}}
 {{- if .serving.enabled -}}
 {{- if has "ReadWriteOncePod" .state.accessModes }}{{ fail "the agent and its server share the state volume: set state.accessModes to ReadWriteOnce" }}{{ end -}}
+{{- if and (include "agent.sharesNode" $) .serving.gpu.enabled (not (or .nodeSelector .affinity)) }}{{ fail "the GPU server must run on the agent's node: name nodes with a GPU for it, beside those of gpu.count, in nodeSelector" }}{{ end -}}
 {{- $runsJobs := or (eq .mode "job") (and (eq .mode "cronjob") (not .cronjob.suspend)) -}}
 {{- if and (include "agent.sharesNode" $) $runsJobs (int .gpu.count) (not (or .nodeSelector .affinity)) }}{{ fail "the server could take the state volume to a node without a GPU: name the GPU nodes in nodeSelector" }}{{ end -}}
 {{- end -}}

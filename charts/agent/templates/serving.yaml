@@ -48,6 +48,9 @@ spec:
         {{- merge (dict "checksum/settings" (sha256sum $settings) "kubectl.kubernetes.io/default-container" "serving") $.Values.podAnnotations | toYaml | nindent 8 }}
     spec:
       {{- include "agent.podWithoutVolumes" $ | nindent 6 }}
+      {{- if and .gpu.enabled $.Values.gpu.runtimeClassName }}
+      runtimeClassName: {{ $.Values.gpu.runtimeClassName }}
+      {{- end }}
       {{- /* An agent that always runs chooses the node, as it may need a GPU. */}}
       {{- $neighbours := eq $.Values.mode "deployment" | ternary (list "agent") (list "agent" "serving") }}
       {{- include "agent.affinity" (dict "root" $ "neighbours" $neighbours) | nindent 6 }}
@@ -93,7 +96,11 @@ spec:
             {{- end }}
           env:
             - {name: HOME, value: /tmp}
+            {{- if .gpu.enabled }}
+            - {name: DATAVECTOR_REQUIRE_GPU, value: "1"}
+            {{- else }}
             - {name: NVIDIA_VISIBLE_DEVICES, value: void}  # the GPU is the agent's
+            {{- end }}
             {{- include "agent.proxySettings" $ | nindent 12 }}
             {{- with .extraEnv }}
             {{- toYaml . | nindent 12 }}
@@ -111,12 +118,13 @@ spec:
             periodSeconds: 1
             timeoutSeconds: 5
             failureThreshold: 300
-          livenessProbe:  # also fails once the mounted folder is deleted, which a restart cures
+          livenessProbe:  # also fails once the GPU has failed or the mounted folder is deleted, which a restart cures
             httpGet: {path: /v2/health/live, port: http, scheme: {{ $scheme }}}
             periodSeconds: 10
             timeoutSeconds: 10
           resources:
-            {{- toYaml .resources | nindent 12 }}
+            {{- $gpu := .gpu.enabled | ternary (dict "limits" (dict $.Values.gpu.resource 1)) dict }}
+            {{- merge $gpu (deepCopy .resources) | toYaml | nindent 12 }}
           {{- include "agent.containerDefaults" $ | nindent 10 }}
           volumeMounts:
             # The agent's rejections of versions, and its personalised models, which the server deletes once they are revoked.

@@ -203,6 +203,24 @@ imagePullSecrets:
 {{- toJson $selector -}}
 {{- end -}}
 
+{{/* A part's tolerations, as JSON. GPU nodes are tainted, and a GPU server that mounts a ReadWriteOnce volume takes the
+     other Pods there. */}}
+{{- define "aggregator.tolerations" -}}
+{{- $tolerations := (get .root.Values .part).tolerations -}}
+{{- $serving := .root.Values.serving -}}
+{{- if and $serving.enabled $serving.gpu.enabled (or (eq .part "serving") (include "aggregator.serverTiedToStore" .root)) -}}
+{{- $tolerations = concat $tolerations $serving.tolerations -}}
+{{- range list "nvidia.com/gpu" $serving.gpu.resource -}}
+{{- $tolerations = append $tolerations (dict "key" . "operator" "Exists" "effect" "NoSchedule") -}}
+{{- end -}}
+{{- end -}}
+{{- uniq $tolerations | toJson -}}
+{{- end -}}
+
+{{- define "aggregator.serverTiedToStore" -}}
+{{ if and (include "aggregator.besideStore" .) (not .Values.serving.policy) }}true{{ end }}
+{{- end -}}
+
 {{/* Pod spec fields common to every Pod, including that of `helm test`: pull secrets, security context, scheduling. */}}
 {{- define "aggregator.placement" -}}
 {{- $values := get .root.Values .part -}}
@@ -217,7 +235,7 @@ securityContext:
 nodeSelector:
   {{- toYaml . | nindent 2 }}
 {{- end }}
-{{- with $values.tolerations }}
+{{- with include "aggregator.tolerations" . | fromJsonArray }}
 tolerations:
   {{- toYaml . | nindent 2 }}
 {{- end }}
@@ -250,7 +268,8 @@ podAffinity:
 {{/* The Pod spec fields that the chart sets for Jobs, as JSON. Jobs must follow the operator, so they share its tolerations. */}}
 {{- define "aggregator.jobPod" -}}
 {{- $affinity := include "aggregator.besideStore" . | fromYaml -}}
-{{- dict "securityContext" .Values.podSecurityContext "affinity" $affinity "tolerations" .Values.operator.tolerations | toJson -}}
+{{- $tolerations := include "aggregator.tolerations" (dict "root" . "part" "operator") | fromJsonArray -}}
+{{- dict "securityContext" .Values.podSecurityContext "affinity" $affinity "tolerations" $tolerations | toJson -}}
 {{- end -}}
 
 {{/* The backup target; empty if backups are off. */}}

@@ -20,6 +20,7 @@
 {{- end -}}
 {{- if and .serving.web (not .serving.token) }}{{ fail "serving.web shows the aggregator's status to anyone who opens it: set serving.token to the name of a Secret with a key `token`" }}{{ end -}}
 {{- if and .serving.enabled .serving.gpu.enabled (ne (empty .image.digest) (empty .image.gpuDigest)) }}{{ fail "only one of image.digest and image.gpuDigest is set, so the server on the GPU might run another version than the aggregator: set both, or neither" }}{{ end -}}
+{{- if and .serving.enabled .serving.gpu.enabled (include "aggregator.serverTiedToStore" $) (not (or .serving.nodeSelector .receiver.nodeSelector .operator.nodeSelector)) }}{{ fail "the GPU server must run on the store's node, which may have no GPU: set serving.policy, so that it needs no store, or name the GPU nodes in serving.nodeSelector" }}{{ end -}}
 {{- if and .backup.to .backup.existingClaim }}{{ fail "backup.to and backup.existingClaim exclude one another: backups have one target" }}{{ end -}}
 {{- if and .backup.restore (ne .backup.restore "never") (not (or .backup.to .backup.existingClaim)) }}{{ fail "backup.restore needs backup.to or backup.existingClaim, the target to restore from" }}{{ end -}}
 {{- if and .backup.caConfigMap (not .backup.to) }}{{ fail "backup.caConfigMap is the CA of an object store, and needs backup.to" }}{{ end -}}
