@@ -21,7 +21,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from fnmatch import fnmatchcase
 from importlib import metadata
 from pathlib import Path
@@ -433,12 +433,19 @@ class BackupRepository:
             The restored backup's manifest, and the paths of the files that the target has lost.
 
         Raises:
-            UsageError: The folder is not empty.
+            UsageError: The folder is not empty, or the backups continue from an earlier restore to `at`.
             NotFound: There is no such backup, or it has lost `view.json` or the store marker.
         """
         if not replace_unused:
             _require_empty(root)
         chosen, newest = self._select_backups(at)
+        used_time = at and f"released/restored-to-{at.astimezone(UTC):{BACKUP_NAME_FORMAT}}"
+        if used_time in newest.files:  # a forgotten setting would lose all that has happened since
+            raise UsageError(
+                f"the store was restored to {at:%Y-%m-%dT%H:%M:%S} before, and has been backed up since",
+                remedy="to restore the newest backup, remove --at, or the chart's value backup.restore. "
+                "To go back again, add a second to the time",
+            )
         files = {
             path: entry
             for path, entry in chosen.files.items()
@@ -458,6 +465,8 @@ class BackupRepository:
             discard_restored_copy(root)
             self._write_state(root, newest, prune_key=None)
             (root / RESTORED_MARKER).touch()
+            if used_time:
+                (root / used_time).touch(0o600)
             # The store marker comes last: without it, the folder is not a store yet.
             if VIEW_FILE in lost_paths or not self._download(root, STORE_MARKER, files[STORE_MARKER]):
                 raise NotFound(

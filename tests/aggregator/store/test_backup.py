@@ -125,6 +125,26 @@ def test_withdrawn_data_is_purged_from_older_backups_and_not_restored(store, bac
     assert not (tmp_path / "again" / "blobs" / "north").exists()
 
 
+def test_forgotten_time_does_not_apply_to_a_later_restore(store, backup_dir, tmp_path):
+    save(backup_dir, store.root, keep_days=30)
+    (manifest_path,) = Path(backup_dir, "copies").iterdir()
+    manifest_path.rename(manifest_path.with_name("20200101T000000Z.json"))
+    time = datetime(2021, 1, 1, tzinfo=UTC)
+    for name in ("rehearsal", "first"):
+        restore(backup_dir, tmp_path / name, at=time, if_empty=True)
+    first = Store(tmp_path / "first")
+    add_blob(first, "east", 10)
+    save(backup_dir, first.root, keep_days=36_500)
+    restore(backup_dir, first.root, at=time, if_empty=True)  # the Pod restarts
+
+    with pytest.raises(UsageError, match=r"backup\.restore"):
+        restore(backup_dir, tmp_path / "second", at=time, if_empty=True)
+    restore(backup_dir, tmp_path / "second", at=None, if_empty=True)
+    assert Store(tmp_path / "second").blobs() == first.blobs() != store.blobs()
+    restore(backup_dir, tmp_path / "third", at=time + timedelta(seconds=1), if_empty=True)
+    assert Store(tmp_path / "third").blobs() == store.blobs()
+
+
 def test_next_backup_prunes_after_interrupted_pruning(store, backup_dir):
     repository = BackupRepository(backup_dir, create=True)
     repository.save(store.root, keep=MONTH)
