@@ -302,7 +302,8 @@ async def read_form(request: Request, max_request_mib: int) -> FormData:
     Raises:
         HTTPException: it is too large, cannot be decompressed, or has too many files.
     """
-    chunks = stream_body(request, max_request_mib, f"The file is too large: at most {max_request_mib} MiB can be sent.")
+    too_large = f"The upload is too large: send at most {max_request_mib} MiB at a time."
+    chunks = stream_body(request, max_request_mib, too_large)
     try:
         return await InMemoryFormParser(request.headers, chunks, max_files=MAX_FILES_PER_REQUEST).parse()
     except (MultiPartException, KeyError) as error:  # KeyError: no Content-Type

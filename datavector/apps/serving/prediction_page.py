@@ -5,6 +5,7 @@ Tests: tests/datavector/apps/serving/test_web_ui.py.
 
 from asyncio import to_thread
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -15,8 +16,10 @@ from starlette.responses import HTMLResponse, Response
 
 from datavector.apps.serving.http import HTTP_STATUSES, read_form, read_form_files, read_number
 from datavector.apps.serving.model_pool import ModelPool, ServedModel
-from datavector.apps.serving.request_files import UploadedFile, check_inflated_size
+from datavector.apps.serving.request_files import UploadedFile, as_files, check_inflated_size
 from datavector.apps.serving.responses import PAGE_HEADERS
+from datavector.data.decode import count_images
+from datavector.data.io.dicom import is_dicom, read_dicom_info
 from datavector.errors import DataErrorCode, DataVectorError, UnreadableData
 from datavector.inference.heatmap import explained_label, heatmap_from_outputs, occluded_batches, require_label
 from datavector.inference.result_text import (
@@ -33,7 +36,7 @@ from datavector.release import REPORT_FILE
 from datavector.templates import Script, png_data_url, render
 from datavector.utils.paths import is_file
 
-SCRIPT = Script.read(Path(__file__).with_name("folder.js"))
+SCRIPT = Script.read(Path(__file__).with_name("prediction.js"))
 MAX_RESULTS = 20  # files for an image-level model; a result with its heat map has up to 2 MB
 MAX_SHOWN_IMAGES = 4
 MAX_SHOWN_SIDE = 640  # pixels: twice the width on the page, for dense screens
@@ -42,6 +45,12 @@ MIN_RELATIVE_WEIGHT = 0.1  # an image of a case is shown only if its weight is a
 PLAIN_PROBLEMS = {
     DataErrorCode.EMPTY_FILE: "The file is empty.",
     DataErrorCode.UNKNOWN_FORMAT: "The file is not an image, or is in a format that cannot be read.",
+    DataErrorCode.DICOM_NOT_AN_IMAGE: "The DICOM file holds no image. It may be a report or a plan, or incomplete.",
+    **dict.fromkeys(
+        (DataErrorCode.DICOM_NO_WINDOW, DataErrorCode.TOO_MANY_BITS),
+        "The file holds raw values, as of a CT slice, and this model takes images as they are displayed. "
+        "If it is of the model's kind, export it from your viewer with 8 bits.",
+    ),
     **dict.fromkeys(
         (DataErrorCode.DAMAGED_IMAGE, DataErrorCode.DAMAGED_VIDEO, DataErrorCode.DICOM_DAMAGED_HEADER),
         "The file is damaged or incomplete. Export it again.",
@@ -119,6 +128,8 @@ class PredictionPage:
                 outcome = await self._classify(sample, frame, choices)
             except UnreadableData as error:  # omit the error's advice, which is written for API clients
                 sentence = f"{error.message[:1].upper()}{error.message[1:]}."
+                if error.code in (DataErrorCode.FRAME_REQUIRED, DataErrorCode.NO_SUCH_FRAME):
+                    sentence += " Choose a frame in the field “Frame number”."
                 outcome = {"summary": Summary("No prediction", PLAIN_PROBLEMS.get(error.code, sentence))}
             outcomes.append(outcome | {"subject": sample[0].name if len(sample) == 1 else f"{len(sample):,} files"})
         return outcomes
@@ -135,6 +146,8 @@ class PredictionPage:
             )
             sources = [(image["image"], image["frame"]) for image in prediction["images"]]
         else:
+            if frame and not await to_thread(_has_several_frames, files[0]):
+                frame = 0
             prediction = await self._models.classify(files[0].content, served.name, frame, route="web")
             image_weights = np.ones((1, len(model.labels)), dtype=np.float32)
             sources = [(files[0].name, frame)]
@@ -151,8 +164,10 @@ class PredictionPage:
         images = await self._models.load_for_display(served, files, shown, self._max_request_mib)
         for image in images:
             await to_thread(image.original.thumbnail, (MAX_SHOWN_SIDE, MAX_SHOWN_SIDE))
+        positives = [entry["label"] for entry in result.get("classes", ()) if entry["decision"] == "positive"]
         values = {
             "label": label,
+            "critical_positive": model.critical if model.critical in positives else "",
             "result": result,
             "summary": summarize(result, model.critical),
             "warning": model.warning,
@@ -181,6 +196,12 @@ def describe_refusal(models: ModelPool) -> str:
     """Say why the server refuses all requests although it has a release; "" if it does not."""
     reason = models.rejection or models.staleness
     return reason and f"{reason[0].upper()}{reason[1:]}."
+
+
+def _has_several_frames(file: UploadedFile) -> bool:
+    with as_files([file._replace(name="")]) as (path,), suppress(UnreadableData):  # the name may mislead
+        return (read_dicom_info(path).frames if is_dicom(path) else count_images(path)) > 1
+    return False
 
 
 def _key_positions(weights: Sequence[float]) -> list[int]:

@@ -12,6 +12,7 @@ from io import BytesIO
 from pathlib import Path
 
 import numpy as np
+import pydicom
 import pytest
 import starlette.requests
 from PIL import Image
@@ -255,7 +256,7 @@ def test_foreign_image_gets_no_class_on_page(make_release: Callable[[str], Path]
         ({"image": b"no image"}, 400, "The file is not an image, or is in a format that cannot be read."),
         ({"image": b""}, 400, "The file is empty."),
         ({}, 400, "Choose an image first."),
-        ({"image": b"0" * (1 << 21)}, 413, "The file is too large: at most 1 MiB can be sent."),
+        ({"image": b"0" * (1 << 21)}, 413, "The upload is too large: send at most 1 MiB at a time."),
         ({"image": b"0", "model": "other"}, 404, "there is no model 'other'"),
         ({"image": b"0", "frame": "9" * 5000}, 400, "The frame number must be 1 or more."),
         ({"image": b"0", "frame": "0"}, 400, "The frame number must be 1 or more."),
@@ -274,6 +275,19 @@ def test_form_requires_frame_number_for_multiframe_file(web_server: Server, imag
     stack = (tmp_path / "stack.tiff").read_bytes()
     assert "The image holds 2 frames" in get(web_server.url, form(image=stack))[1]
     assert "patient.png, frame 2" in get(web_server.url, form(image=stack, frame="2"))[1]
+    assert get(web_server.url, form(image=image.read_bytes(), frame="2"))[0] == 200, "it has only one"
+
+
+def test_dicom_file_without_an_image_is_a_clients_error(web_server: Server, tmp_path: Path):
+    path = write_dicom(tmp_path / "a.dcm", np.zeros((60, 60), np.uint8))
+    whole = path.read_bytes()
+    report = pydicom.dcmread(path)
+    del report.PixelData, report.Rows, report.Columns
+    report.SOPClassUID = pydicom.uid.BasicTextSRStorage
+    report.save_as(path)
+    for content in (path.read_bytes(), *(whole[:length] for length in range(132, len(whole) - 3500, 23))):
+        assert web_server.request("/api/v1/predict", content).status == 400
+        assert get(web_server.url, form(image=content, frame="1"))[0] == 400
 
 
 def test_form_requires_model_choice_if_several_are_served(store: Path, image: Path, tmp_path: Path):
@@ -385,6 +399,8 @@ def test_page_accepts_token_as_basic_auth_password(store: Path, tmp_path: Path):
 
 # --- In a real browser ----------------------------------------------------------------------------------------
 
+RESULT = "document.querySelector('#result').innerText"
+PROGRESS = "document.querySelector('#progress').innerText"
 requires_chromium = pytest.mark.skipif(
     CHROMIUM is None, reason="there is no chromium here; Debian's package chromium has it"
 )
@@ -427,9 +443,8 @@ def test_form_can_be_submitted_by_keyboard_alone(chromium: Browser, web_server: 
         assert chromium.evaluate("getComputedStyle(document.activeElement).outlineStyle") == "solid"
     assert focused == ["A", "image", "frame", "where", "label", "BUTTON"]
     chromium.choose_file("[name=image]", image)
-    chromium.events.clear()
     press(chromium, "Enter", 13, "\r")
-    chromium.wait_for("Page.loadEventFired")
+    await_result(chromium)
     assert "Result for image.png" in chromium.evaluate("document.querySelector('#result h2').innerText")
     assert 0 <= chromium.evaluate("document.querySelector('#result h2').getBoundingClientRect().top") < 900
 
@@ -464,20 +479,52 @@ def test_dropped_folder_is_submitted_as_one_case(chromium: Browser, case_release
 
 
 @requires_chromium
-def test_oversized_upload_shows_error_page_in_browser(chromium: Browser, web_server: Server, tmp_path: Path):
+def test_oversized_upload_shows_an_error_and_keeps_the_form(chromium: Browser, web_server: Server, tmp_path: Path):
     (tmp_path / "large.png").write_bytes(b"0" * (20 << 20))
     chromium.open(f"{web_server.url}/classify", width=1280)
-    assert "The file is too large" in submit(chromium, tmp_path / "large.png")
+    chromium.evaluate("document.forms[0].frame.value = 3")
+    assert "too large" in submit(chromium, tmp_path / "large.png")
+    assert chromium.evaluate("document.forms[0].frame.value") == "3"
 
 
 def submit(chromium: Browser, *files: Path) -> str:
     """Send the form, and return the text of the results."""
     if files:
         chromium.choose_file("[name=image]", *files)
-    chromium.events.clear()
+    meanwhile = chromium.evaluate(f"document.querySelector('form button').click(); [{PROGRESS}, {RESULT}]")
+    assert [bool(text) for text in meanwhile] == [True, False], "a sign of work, and no earlier result"
+    return await_result(chromium)
+
+
+def await_result(chromium: Browser) -> str:
+    return until(lambda: chromium.evaluate(RESULT), "the result", interval=0.05)
+
+
+@requires_chromium
+def test_back_and_forward_show_each_uploads_result(chromium: Browser, web_server: Server, image: Path, tmp_path: Path):
+    shutil.copy(image, tmp_path / "second.png")
+    chromium.open(f"{web_server.url}/classify", width=1280)
+    first = submit(chromium, image, image)
+    chromium.evaluate("document.querySelector('#result a').click()")
+    second = submit(chromium, tmp_path / "second.png")
+    assert ("second.png" in first, "second.png" in second) == (False, True)
+    for step, expected in ((-1, first), (-1, first), (-1, ""), (3, second)):
+        chromium.events.clear()
+        chromium.evaluate(f"history.go({step})")
+        chromium.wait_for("Page.navigatedWithinDocument")
+        until(lambda expected=expected: chromium.evaluate(RESULT) == expected, "that entry's result", interval=0.05)
+    assert chromium.complaints() == []
+
+
+@requires_chromium
+def test_page_says_that_the_server_is_gone(chromium: Browser, store: Path, image: Path):
+    with serving(store, "--web") as server:
+        chromium.open(f"{server.url}/classify", width=1280)
+        submit(chromium, image)
+    chromium.choose_file("[name=image]", image)
     chromium.evaluate("document.querySelector('form button').click()")
-    chromium.wait_for("Page.loadEventFired")
-    return chromium.evaluate("document.querySelector('#result').innerText")
+    until(lambda: chromium.evaluate(PROGRESS).startswith("No prediction"), "the error", interval=0.05)
+    assert chromium.evaluate(RESULT) == ""
 
 
 @requires_chromium
