@@ -350,13 +350,14 @@ def relay(
 
 
 @app.command("rejoin", rich_help_panel=HOSPITAL_PANEL)
-def rejoin_collaboration(config: ConfigOption = None, state: StateOption = None, base: BaseOption = "") -> None:
-    """Take part again after a withdrawal. Nothing is sent; what was withdrawn stays withdrawn."""
-    from agent.settings import PLACEHOLDER_CONNECTION
-    from agent.state_folder import StateFolder
+def rejoin_collaboration(
+    config: ConfigOption = None, assignments: SetOption = None, state: StateOption = None, base: BaseOption = ""
+) -> None:
+    """Take part again after a withdrawal. What was withdrawn stays withdrawn."""
     from agent.withdrawal import rejoin
 
-    rejoin(StateFolder(state or _settings_without_data(config, PLACEHOLDER_CONNECTION).state), base_digest=base)
+    flags = parse_settings(assignments) | ({"state": state} if state else {})
+    rejoin(_settings_without_data(config, flags), base_digest=base)
 
 
 @release_app.command("fetch")

@@ -86,6 +86,9 @@ def _describe_entry(entry: Entry, state: StateFolder) -> Iterator[str]:
     if entry.what.startswith(EntryKind.ERASURE):
         yield from ["A step of an erasure; this line was not sent:", *_format_payload(entry)]
         return
+    if entry.is_recovered_withdrawal:
+        yield f"The withdrawal {entry.withdrawal_name} was missing from this ledger, and the aggregator reported it."
+        return
     if entry.state == "decided":
         yield "A person decided this here; nothing was sent."
         return

@@ -8,7 +8,7 @@ from contextlib import suppress
 
 from agent.identity import RENAMING_GUIDE, Identity, SentVector, find_unlisted, record_withdrawn
 from agent.migrations import delete_old_heads
-from agent.patient.scheduling import erasure_messages, follow_account, own_bases
+from agent.patient.scheduling import catch_up, erasure_messages, follow_account, own_bases, send_withdrawals
 from agent.releases.revocation import end_models
 from agent.runtime import connect, open_agent, policy_name
 from agent.settings import AgentSettings
@@ -16,12 +16,13 @@ from agent.state_folder import AGENT, UNCLAIMED_FILES, StateFolder
 from agent.transport.disclosure_ledger import EntryKind, Ledger
 from agent.uploads import describe_withdrawal, list_uploads
 from datavector.artifacts.base_model import DIGEST_PATTERN
-from datavector.errors import DataVectorError, DiskFull, Interrupted, UsageError, rebuild_error
+from datavector.errors import DataVectorError, DiskFull, Interrupted, UnreadableData, UsageError, rebuild_error
 from datavector.utils.console import format_count, format_list, print_line
 from datavector.utils.fs import claim_folder, is_empty_folder
 from datavector.utils.paths import exists
 from datavector.wire.poll_reply import vector_keys
 from datavector.wire.v1.exchange_pb2 import WithdrawReply
+from datavector.wire.withdrawals import new_withdrawal_name
 
 WITHDRAW_RETRY_SECONDS = 300  # long enough for an aggregator restart, short enough for a waiting person
 COST_TO_OTHERS = (
@@ -46,7 +47,8 @@ def withdraw(
     if not confirm(_describe_consequences(settings, base_digest)):
         print_line("nothing was withdrawn")
         return
-    state.ledger.decide(EntryKind.WITHDRAWAL, base_digest)
+    name = new_withdrawal_name()
+    state.ledger.decide(EntryKind.WITHDRAWAL, base_digest, {"name": name})
     end_models(state)
     delete_old_heads(state)  # the agent may never start again
     scope = f" for {base_digest}" if base_digest else ""
@@ -61,7 +63,7 @@ def withdraw(
             f"{error.message}; {nothing_leaves}, but the aggregator has NOT been told yet, or has not confirmed it",
             f"{first_step}run `datavector withdraw` again, until it says what was withdrawn",
         ) from error
-    _record_forgotten_uploads(state.ledger, base_digest, reply)
+    _record_forgotten_uploads(state.ledger, name, base_digest, reply)
     end_models(state, reply.revoked_versions)
     unlisted = find_unlisted(state, agent.client.hospital, reply.vectors, base_digest)
     with suppress(DiskFull):  # only a later change of name needs this record
@@ -81,7 +83,7 @@ def withdraw(
         print_line(f"these still hold this hospital's own model; unless you rejoin, delete them: {', '.join(files)}")
 
 
-def _record_forgotten_uploads(ledger: Ledger, base_digest: str, reply: WithdrawReply) -> None:
+def _record_forgotten_uploads(ledger: Ledger, name: str, base_digest: str, reply: WithdrawReply) -> None:
     """Add what the aggregator withdrew and a restored ledger lacks, so that the agent repeats all of the withdrawal."""
     # A repetition speaks for each base model that it names, and another agent may work for the others.
     bases = {base for base in own_bases(ledger, reply.account) if base_digest in ("", base)}
@@ -89,7 +91,8 @@ def _record_forgotten_uploads(ledger: Ledger, base_digest: str, reply: WithdrawR
     vectors.difference_update(ledger.vectors(withdrawn=True))
     results = set(reply.results).difference(ledger.withdrawn_results())
     if vectors or results:
-        ledger.decide(EntryKind.WITHDRAWAL, base_digest, {"vectors": sorted(vectors), "results": sorted(results)})
+        payload = {"name": name, "vectors": sorted(vectors), "results": sorted(results)}
+        ledger.decide(EntryKind.WITHDRAWAL, base_digest, payload)
 
 
 def own_model_files(state: StateFolder) -> list[str]:
@@ -166,24 +169,57 @@ def describe_lost_models(preview: WithdrawReply) -> Iterator[str]:
         yield f"policy {lost.policy} will have no model until {hospitals} trained again{shortage}"
 
 
-def rejoin(state: StateFolder, *, base_digest: str) -> None:
+def rejoin(settings: AgentSettings, *, base_digest: str) -> None:
     """Allow the agent to send again after a withdrawal, or as a former guest. Withdrawn vectors stay withdrawn.
+
+    The decision is recorded even if the aggregator cannot be reached. It then lifts only the ledger's own withdrawals.
 
     Args:
         base_digest: rejoin only for this base model; empty for all.
     """
+    state = StateFolder(settings.state)
     _validate_arguments(state, base_digest)
-    was_guest = state.ledger.is_former_guest()
+    try:
+        was_guest = state.ledger.is_former_guest()
+    except UnreadableData:  # a person decides anew, which makes the ledger readable
+        state.ledger.decide(EntryKind.REJOIN, base_digest)
+        was_guest = False
     if was_guest and base_digest:
         raise UsageError("a former guest rejoins for all base models", remedy="leave out --base")
-    end_models(state)  # in case `withdraw` was interrupted
-    state.ledger.decide(EntryKind.REJOIN, base_digest)
+    obstacle = _record_rejoin(settings, base_digest)
     if was_guest:
         advice = "it will send vectors and evaluation results, which have no formal privacy guarantee"
     else:
         advice = "withdrawn vectors are not accepted again: train with another seed or other images"
     scope = f" for {base_digest}" if base_digest else ""
     print_line(f"this hospital takes part again{scope}; {advice}")
+    if obstacle:
+        print_line(
+            f"the aggregator has not confirmed it ({obstacle}), so the agent will tell it; if the agent then reports "
+            "a withdrawal that this state folder lacked, run this again"
+        )
+
+
+def _record_rejoin(settings: AgentSettings, base_digest: str) -> str:
+    """Ask for the withdrawals that the ledger lacks, rejoin, and tell the aggregator. Return why that failed, or ""."""
+    state = StateFolder(settings.state)
+    is_recorded = False
+
+    def record() -> None:
+        end_models(state)  # in case `withdraw` was interrupted
+        state.ledger.decide(EntryKind.REJOIN, base_digest)
+
+    try:
+        with open_agent(settings, patience_seconds=0) as agent:
+            account = catch_up(settings, agent.client)
+            record()
+            is_recorded = True
+            send_withdrawals(agent)
+    except DataVectorError as error:
+        if not is_recorded:
+            record()
+        return error.message
+    return "" if account.base_digests else "it has not described this hospital's policy"
 
 
 def _validate_arguments(state: StateFolder, base_digest: str) -> None:

@@ -25,6 +25,7 @@ from datavector.errors import (
     Interrupted,
     NotFound,
     NotReady,
+    NotRejoined,
     Refused,
     TryAgain,
     UnknownSetting,
@@ -136,6 +137,8 @@ DiskError = DiskFull | OSError
 RULES = (
     #    task                   error                       member      newcomer    --once
     Rule(ANY,                   AlreadyWithdrawn,           STAND_BY,   STAND_BY,   EXIT),
+    # The poll before the next attempt either brings the withdrawal, or has the agent repeat its rejoin.
+    Rule(ANY,                   NotRejoined,                RETRY,      RETRY,      RETRY_BRIEFLY),
     Rule(ANY,                   Interrupted,                PAUSE,      PAUSE,      PAUSE),  # training.hours have ended
     Rule(ANY,                   ErasureForgotten,           START_OVER, START_OVER, EXIT),  # it must stay up for `exec`
     Rule(ANY,                   RosterOutdated,             START_OVER, START_OVER, START_OVER),

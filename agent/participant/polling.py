@@ -19,6 +19,7 @@ from datavector.release import CONFIRMATION_FILE
 from datavector.release.personalised import release_of
 from datavector.wire.poll_reply import PollReply
 from datavector.wire.v1.exchange_pb2 import AgentLimits
+from datavector.wire.withdrawals import WithdrawalRecords
 
 logger = logging.getLogger(__name__)
 
@@ -68,7 +69,8 @@ def poll_aggregator(
         unconfirmed = set(ledger.vectors(withdrawn=True)) - poll.withdrawn_vectors
         unconfirmed -= Identity.read(agent.state).former_vectors
         has_withdrawn_results = not poll.evaluated.isdisjoint(ledger.withdrawn_results())
-        is_missing = bool(unconfirmed) or has_withdrawn_results or lacks_erasure
+        lacks_decision = ledger.withdrawal_records() - WithdrawalRecords.from_message(message.account)
+        is_missing = bool(unconfirmed or has_withdrawn_results or lacks_erasure or lacks_decision)
         agent.withdrawal_replay.update(is_missing=is_missing, is_requested=poll.awaits_withdrawals)
     if not is_online:  # the time of the last connection would stop the hospital's servers after a week
         (agent.state.personalised / CONFIRMATION_FILE).unlink(missing_ok=True)

@@ -253,12 +253,14 @@ class Client(Connection):
         Args:
             preview: only ask what would be revoked.
         """
-        sent = self._require_ledger(EntryKind.WITHDRAWAL).vectors()
+        ledger = self._require_ledger(EntryKind.WITHDRAWAL)
+        sent = ledger.vectors()
         request = WithdrawRequest(
             base_digest=base_digest, reason=reason, sent=_to_messages(sent), preview=preview, erasures=erasures
         )
         if preview:
             return self._withdraw(EntryKind.WITHDRAWAL_PREVIEW, "PreviewWithdrawal", request)
+        ledger.withdrawal_records().add_to(request)
         return self._withdraw(EntryKind.WITHDRAWAL, "Withdraw", request)
 
     def preview_erasure(self, vectors: Iterable[tuple[str, str]], results: Iterable[str]) -> WithdrawReply:
@@ -269,7 +271,7 @@ class Client(Connection):
     def replay_withdrawals(
         self, erasures: Sequence[Erasure] = (), *, even_if_empty: bool = False
     ) -> WithdrawReply | None:
-        """Send the `erasures`, and all withdrawals again, which an aggregator loses if it is restored from a backup.
+        """Send the `erasures`, and all withdrawals and rejoins again, which a restored aggregator may lack.
 
         Returns:
             The aggregator's reply; None if there were none, and so no call was made.
@@ -277,10 +279,12 @@ class Client(Connection):
         ledger = self._require_ledger(EntryKind.WITHDRAWAL)
         vectors = _to_messages(ledger.vectors(withdrawn=True))
         results = ledger.withdrawn_results()
-        if not (vectors or results or erasures or even_if_empty):
+        records = ledger.withdrawal_records()
+        if not (vectors or results or records or erasures or even_if_empty):
             return None
         bases = sorted({base for base, _ in ledger.vectors()})
         request = WithdrawRequest(sent=vectors, results=results, only_sent=True, base_digests=bases, erasures=erasures)
+        records.add_to(request)
         return self._withdraw(EntryKind.WITHDRAWAL_REPLAY, "RepeatWithdrawal", request)
 
     def _withdraw(self, what: str, method: str, request: WithdrawRequest) -> WithdrawReply:

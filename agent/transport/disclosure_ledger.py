@@ -27,6 +27,7 @@ from datavector.utils.clock import is_within_last_day, utc_now
 from datavector.utils.disk_reserve import with_reserve
 from datavector.utils.fs import fsync, translate_disk_full
 from datavector.utils.paths import exists
+from datavector.wire.withdrawals import EARLIER, Decision, WithdrawalRecords
 
 EntryState = Literal["sending", "written", "sent", "unconfirmed", "decided"]
 
@@ -90,6 +91,15 @@ class Entry:
     @property
     def is_guest_report(self) -> bool:
         return self.what in (EntryKind.EVALUATION, EntryKind.RECOVERED_QUERY) and "guest" in (self.payload or ())
+
+    @property
+    def withdrawal_name(self) -> str:
+        return str((self.payload or {}).get("name", EARLIER))
+
+    @property
+    def is_recovered_withdrawal(self) -> bool:
+        """Whether this is a withdrawal that only the aggregator remembered."""
+        return self.what == EntryKind.WITHDRAWAL and "recovered" in (self.payload or ())
 
     def to_json(self) -> str:
         """Serialise the entry as it is stored."""
@@ -190,10 +200,13 @@ class Ledger:
         withdrawal = self.active_withdrawal(base)
         if withdrawal is None:
             return
-        by_aggregator = withdrawal.what == EntryKind.AGGREGATOR_WITHDRAWAL
-        event = "the aggregator withdrew this hospital's vector" if by_aggregator else "this hospital withdrew"
+        event = f"this hospital withdrew on {withdrawal.time}"
+        if withdrawal.what == EntryKind.AGGREGATOR_WITHDRAWAL:
+            event = f"the aggregator withdrew this hospital's vector on {withdrawal.time}"
+        elif withdrawal.is_recovered_withdrawal:
+            event = f"the aggregator has this hospital's withdrawal {withdrawal.withdrawal_name}"
         raise AlreadyWithdrawn(
-            f"{event} on {withdrawal.time}, so nothing leaves any more",
+            f"{event}, so nothing leaves any more",
             remedy="to take part again run `datavector rejoin`, then train with another seed or other images",
         )
 
@@ -229,6 +242,41 @@ class Ledger:
             if in_force.base in bases_with_vectors:
                 return None
         return in_force
+
+    def withdrawal_records(self) -> WithdrawalRecords:
+        """Return the hospital's withdrawals and rejoins. A rejoin names the withdrawals before it that still stood."""
+        withdrawals: set[Decision] = set()
+        rejoins: set[Decision] = set()
+        for entry in self.entries():
+            if entry.what == EntryKind.REJOIN:
+                lifted = {rejoin.name for rejoin in rejoins if rejoin.covers(entry.base)}
+                names = {decision.name for decision in withdrawals if decision.overlaps(entry.base)}
+                rejoins |= {Decision(name, entry.base) for name in names - lifted}
+            elif (entry.what, entry.state) == (EntryKind.WITHDRAWAL, "decided"):
+                if entry.payload is None:  # these share one name, so each replaces what was rejoined before it
+                    stale = {rejoin for rejoin in rejoins if rejoin.name == EARLIER and rejoin.overlaps(entry.base)}
+                    if Decision(EARLIER, "") in stale:
+                        withdrawals = {decision for decision in withdrawals if decision.name != EARLIER}
+                    rejoins -= stale
+                withdrawals.add(Decision(entry.withdrawal_name, entry.base))
+        return WithdrawalRecords(frozenset(withdrawals), frozenset(rejoins))
+
+    def recover_withdrawals(self, remote: WithdrawalRecords, bases: Iterable[str]) -> bool:
+        """Record the aggregator's withdrawals that stand for these base models and are lacking here. Say if any was.
+
+        Its rejoins are never recorded: only a person at the hospital can allow the agent to send again.
+        """
+        is_recovered = False
+        for base in sorted(bases):
+            local = self.withdrawal_records()
+            known = {decision.name for decision in local.standing(base)}
+            for name, scope in sorted((local | remote).standing(base)):
+                if name not in known:
+                    is_partly_lifted = any(rejoin.name == name for rejoin in remote.rejoins)
+                    payload = {"name": name, "recovered": True}
+                    self.decide(EntryKind.WITHDRAWAL, base if is_partly_lifted else scope, payload)
+                    is_recovered = True
+        return is_recovered
 
     def active_vectors(self) -> set[tuple[str, str]]:
         """Return base digest and SHA-256 of each of the `vectors` that is not withdrawn."""

@@ -13,6 +13,7 @@ from datetime import UTC, datetime
 from aggregator.receiver.resource_view import MAX_VECTORS_PER_WITHDRAWAL, ResourceView
 from aggregator.resources.common import utc_now
 from aggregator.store.files import Store
+from aggregator.store.hospital_withdrawals import read_withdrawals
 from aggregator.store.restore_hold import last_restore_ns
 from aggregator.store.result_withdrawals import ResultWithdrawals
 from aggregator.store.scheduled_withdrawals import ScheduledWithdrawal, read_scheduled
@@ -66,13 +67,14 @@ class Accounts:
         in_force = self._vectors(hospital) - {
             (vector.base_digest, f"sha256:{vector.sha256}") for vector in self._resources.withdrawn_vectors(hospital)
         }
-        return Account(
+        account = Account(
             erasures=map(_to_message, self._requests(hospital)),
             vectors=(_sent_vector(*vector) for vector in sorted(in_force)),
             results=self._results(hospital),
             base_digests=base_digests,
             restored=last_restore_ns(self._store),
         )
+        return read_withdrawals(self._store.root, hospital).add_to(account)
 
     def _requests(self, hospital: str) -> list[ScheduledWithdrawal]:
         return [request for request in read_scheduled(self._store.root) if request.hospital == hospital]

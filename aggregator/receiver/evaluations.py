@@ -6,6 +6,7 @@ from aggregator.receiver.metrics import Metrics
 from aggregator.receiver.resource_view import ResourceView
 from aggregator.resources.version import ModelVersion, served_by_policy
 from aggregator.store.files import Store
+from aggregator.store.hospital_withdrawals import require_taking_part
 from aggregator.store.result_withdrawals import ALL_VERSIONS, ResultWithdrawals
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.evaluation.contradictions import find_contradicted_classes
@@ -88,6 +89,7 @@ class Evaluations:
         Returns:
             A receipt for the agent's log, which says how the data is used.
         """
+        require_taking_part(self._store.root, hospital, version.spec.base_model_ref)
         if report.refusal:  # the hospital declined to evaluate
             self._metrics.evaluations.labels("refusal").inc()
             self._without_results.add((version.name, hospital))

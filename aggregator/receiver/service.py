@@ -44,6 +44,7 @@ from aggregator.resources.vector import DataVector
 from aggregator.resources.version import ModelVersion, Phase, newest_ready, newest_served, versions_to_evaluate
 from aggregator.settings import Limits, ReceiverSettings
 from aggregator.store.files import Store, find_bases
+from aggregator.store.hospital_withdrawals import read_withdrawals, save_withdrawals
 from aggregator.store.inbox import VIEW_FILE
 from aggregator.store.restore_hold import RestoreHold, describe_hold, mark_hospitals, predates_restore, record_replay
 from aggregator.store.result_withdrawals import ResultWithdrawals
@@ -92,6 +93,7 @@ from datavector.wire.v1.exchange_pb2 import (
     WithdrawReply,
     WithdrawRequest,
 )
+from datavector.wire.withdrawals import WithdrawalRecords, new_withdrawal_name
 
 logger = logging.getLogger(__name__)
 
@@ -439,6 +441,7 @@ class Receiver:
                 raise ProtocolError(
                     "the withdrawal contains an invalid digest", remedy="use a matching version of the agent"
                 )
+        records = _parse_records(request)
         vectors, versions = self._uploads.withdraw(call.hospital, request)
         results = self._evaluations.withdraw(call.hospital, request)
         reply = WithdrawReply(vectors=vectors, revoked_versions=versions, results=results)
@@ -448,9 +451,11 @@ class Receiver:
                 self._evaluations.find_lost_thresholds(call.hospital, {*results} - {*versions})
             )
             return reply
+        completed = self._keep_withdrawals(call.hospital, records, request)
         is_leaving = not (request.only_sent or request.base_digest)
         self._accounts.accept(call.hospital, request.erasures, is_leaving=is_leaving)
-        await self._stop_waiting_for(call.hospital, request)
+        for withdrawal in (request, *completed):
+            await self._stop_waiting_for(call.hospital, withdrawal)
         if request.only_sent:
             self._record_replay(call, request)
         self._wake()
@@ -458,6 +463,26 @@ class Receiver:
         reply.account.CopyFrom(self._accounts.describe(call.hospital))
         reply.withdrawn.extend(self.resources.withdrawn_vectors(call.hospital))
         return reply
+
+    def _keep_withdrawals(
+        self, hospital: str, records: WithdrawalRecords, done: WithdrawRequest
+    ) -> list[WithdrawRequest]:
+        """Store a hospital's withdrawals and rejoins. Return the withdrawals that this carries out beyond `done`.
+
+        One that is new and stands takes all uploads in its scope, because a restored ledger does not list them all.
+        """
+        stored = read_withdrawals(self.store.root, hospital)
+        new = WithdrawalRecords(records.withdrawals - stored.withdrawals, records.rejoins | stored.rejoins)
+        resources = (*self.resources.vectors(), *self.resources.versions())
+        bases = {*self._bases, *(resource.spec.base_model_ref for resource in resources)}
+        if not done.only_sent:
+            bases = {base for base in bases if done.base_digest not in ("", base)}
+        requests = [WithdrawRequest(base_digest=base) for base in sorted(bases) if new.standing(base)]
+        for request in requests:
+            self._uploads.withdraw(hospital, request)
+            self._evaluations.withdraw(hospital, request)
+        save_withdrawals(self.store.root, hospital, records)  # last, so that a repetition completes what a crash cut
+        return requests
 
     def _lost_models(self, hospital: str, revoked: Collection[str]) -> Iterator[LostModel]:
         """Yield each policy that serves a model now, and would serve none without the `revoked` versions."""
@@ -539,15 +564,18 @@ class Receiver:
         reply.notices.extend(notices_for(hospital, view, self.store))
         reply.alone = view.awaits_cohort(hospital)
         reply.next_update.CopyFrom(view.next_update(hospital, utc_now()))
+        is_withdrawn = bool(view.base and read_withdrawals(self.store.root, hospital).standing(view.base.digest))
         if request.HasField("limits"):
             self._evaluations.note_settings(hospital, request.limits.digest)
         if is_from_agent(request) and hospital not in self.resources.departed_hospitals():  # those only stand by
             if call.written_at != 0:  # otherwise the aggregator has made the poll up: see `offline.DEFAULT_QUERIES`
                 status = read_agents(self.store, policy.name).get(hospital, AgentStatus())
-                self._save_agent(policy.name, hospital, status_after_poll(status, request, view))
-            if not request.only_looks:
+                status = status_after_poll(status, request, view)
+                self._save_agent(policy.name, hospital, status_after_withdrawal(status) if is_withdrawn else status)
+            if not (request.only_looks or is_withdrawn):
                 await self._offer_training(reply, hospital, view)
-        await self._offer_evaluation(reply, hospital, view, request.corrected)
+        if not is_withdrawn:
+            await self._offer_evaluation(reply, hospital, view, request.corrected)
 
     def _save_agent(self, policy_name: str, hospital: str, status: AgentStatus) -> None:
         with suppress(DataVectorError, OSError):  # on a full disk, the agent must still learn of revocations
@@ -697,6 +725,13 @@ async def _read_upload_header(call: Call) -> UploadOpen:
     if isinstance(message, memoryview) or message.WhichOneof("part") != "open":
         raise ProtocolError("the upload did not begin with an `open` message", remedy="send open, chunks, final")
     return message.open
+
+
+def _parse_records(request: WithdrawRequest) -> WithdrawalRecords:
+    """Return the withdrawals and rejoins of a request. A withdrawal that comes without a name gets one."""
+    if not (request.only_sent or request.preview or request.withdrawals):
+        request.withdrawals.add(name=new_withdrawal_name(), base_digest=request.base_digest)
+    return WithdrawalRecords.from_message(request)
 
 
 def _describe_last_vector(hospital: str, view: PolicyView) -> VectorInfo | None:

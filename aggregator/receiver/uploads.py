@@ -40,6 +40,7 @@ from aggregator.resources.vector import MAX_SAMPLE_COUNT, DataVector, Training, 
 from aggregator.resources.version import ModelVersion, Phase
 from aggregator.settings import Limits
 from aggregator.store.files import PARTIAL_FILE, PENDING_RECORD_FILE, Store
+from aggregator.store.hospital_withdrawals import require_taking_part
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.safetensors_io import Layout
 from datavector.artifacts.vector import VectorScanner, vector_name
@@ -325,6 +326,7 @@ class Uploads:
 
         Raises:
             AlreadyWithdrawn: The vector was withdrawn, by this hospital or by another one that sent the same bytes.
+            NotRejoined: The hospital has withdrawn.
             UsageError: Another hospital has sent the same bytes, as a renamed one does.
             Replaced: The hospital has sent a newer vector for the same policy and generation.
         """
@@ -337,6 +339,8 @@ class Uploads:
             pending = _read_pending_record(self._store.upload(*announced.blob_key))
             if pending and not pending.has_consent:
                 existing = pending
+        if existing is None or existing.has_consent:
+            require_taking_part(self._store.root, spec.hospital, spec.base_model_ref)
         same_slot = (vector for vector in vectors.values() if vector.slot == announced.slot)
         newest_sequence = last_sequence(same_slot, spec.hospital, spec.base_model_ref)
         if existing is None:

@@ -21,6 +21,7 @@ from aggregator.resources.stored import decode
 from aggregator.resources.vector import DataVector
 from aggregator.resources.version import ModelVersion
 from aggregator.store.backup_layout import REGISTRY_FILE
+from aggregator.store.earlier_withdrawals import name_earlier_withdrawals
 from aggregator.store.files import OBSOLETE_FOLDERS, Store
 from aggregator.store.inbox import VIEW_FILE, Inbox, View, Withdrawal
 from datavector.errors import TryAgain, UsageError
@@ -44,6 +45,7 @@ def migrate(store: Store) -> None:
     _migrate_view(store.root)
     _migrate_queued_vectors(store.root)
     _migrate_guests(store.root)
+    name_earlier_withdrawals(store)
     _delete_obsolete_files(store.root)
     store.mark_migrated()
     logger.info("%s is migrated to the current format; an older DataVector now rejects it", store.root)

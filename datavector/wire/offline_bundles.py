@@ -15,7 +15,10 @@ from datavector.wire.v1.exchange_pb2 import DescribeReleaseReply, DescribeReply,
 #   held        the releases (merged models) that the hospital has already downloaded
 #   only_looks  whether the hospital only evaluates releases, and never retrains
 #   reason      the free text that explains a withdrawal of the hospital's data
-VOLATILE_FIELDS = ("held", "only_looks", "limits", "reason", "corrected", "results", "base_digests", "sent_before")
+#   withdrawals the command `withdraw` adds one each time, also when it is run again to read the reply
+VOLATILE_FIELDS = (
+    "held", "only_looks", "limits", "reason", "corrected", "results", "base_digests", "sent_before", "withdrawals",
+)  # fmt: skip
 
 
 def request_digest(request: Message) -> str:

@@ -45,7 +45,7 @@ def test_withdraw_and_rejoin_reject_invalid_base_digest(settings_for, base):
     with pytest.raises(UsageError, match=f"--base {re.escape(base)} is no digest"):
         consent.withdraw(settings, base_digest=base, reason="")
     with pytest.raises(UsageError, match="leave --base out"):
-        consent.rejoin(StateFolder(settings.state), base_digest=base)
+        consent.rejoin(settings, base_digest=base)
     assert decisions(settings) == []
 
 
@@ -53,7 +53,7 @@ def test_withdraw_and_rejoin_print_and_record_their_base_digest(receiver, settin
     settings = settings_for(receiver.address)
     consent.withdraw(settings, base_digest=DIGEST, reason="")
     assert f"nothing for {DIGEST} leaves from here any more" in capsys.readouterr().out
-    consent.rejoin(StateFolder(settings.state), base_digest=DIGEST)
+    consent.rejoin(settings, base_digest=DIGEST)
     assert f"takes part again for {DIGEST};" in capsys.readouterr().out
     consent.withdraw(settings, base_digest="", reason="")
     assert "nothing leaves from here any more" in capsys.readouterr().out
@@ -135,17 +135,20 @@ def test_corrupt_cached_policy_is_ignored(tmp_path, content):
 @pytest.mark.parametrize(
     ("kind", "payload"), [("guarantee", {"auroc": 0.7, "looks": 4}), ("visit, by the site", {"guest": {"noise": 9}})]
 )
-def test_former_guest_may_send_nothing_until_it_rejoins_for_all_base_models(tmp_path, capsys, kind, payload):
-    state = StateFolder(tmp_path)
+def test_former_guest_may_send_nothing_until_it_rejoins_for_all_base_models(
+    receiver, settings_for, capsys, kind, payload
+):
+    settings = settings_for(receiver.address)
+    state = StateFolder(settings.state)
     claim_folder(state.root, AGENT)
     state.ledger.decide(kind, payload=payload)
     with pytest.raises(UsageError, match="for all base models"):
-        consent.rejoin(state, base_digest=DIGEST)
+        consent.rejoin(settings, base_digest=DIGEST)
     state.ledger.decide("rejoin", DIGEST)
     for what in ("announcement", "vector", "visit"):
         with pytest.raises(AlreadyWithdrawn, match="was a guest"), state.ledger.sending(what, to="", base=DIGEST):
             pass
-    consent.rejoin(state, base_digest="")
+    consent.rejoin(settings, base_digest="")
     assert "no formal privacy guarantee" in capsys.readouterr().out
     assert not state.ledger.is_former_guest()
 

@@ -38,9 +38,11 @@ from aggregator.store.backup import restore, save
 from aggregator.store.files import Store
 from aggregator.store.restore_hold import mark_hospitals
 from aggregator.store.scheduled_withdrawals import read_scheduled
+from datavector.pki.certificate import parse_certificate
 from datavector.release import MODEL_FILE
 from datavector.utils.clock import DAY
 from datavector.utils.fs import SHARED_MEMORY_DIR
+from datavector.wire.names import SUBMIT_EVALUATION
 from datavector.wire.poll_reply import version_of
 from datavector.wire.v1.exchange_pb2 import FetchRequest
 from datavector_trials.simulation.consortium import VirtualConsortium
@@ -73,11 +75,13 @@ class ObservedAggregator(VirtualAggregator):
 
     Attributes:
         after_round, after_download: observers. The latter get the name of the version.
+        after_work: observers, which get the hospital whose vector or report was taken.
         actions_until_kill: the aggregator is killed after that many more actions of its plans.
     """
 
     after_round: list[Callable[[], None]] = field(default_factory=list)
     after_download: list[Callable[[str], None]] = field(default_factory=list)
+    after_work: list[Callable[[str], None]] = field(default_factory=list)
     actions_until_kill: int = 0
 
     def step(self) -> None:
@@ -96,6 +100,8 @@ class ObservedAggregator(VirtualAggregator):
         if method == "Fetch" and (version := version_of(FetchRequest.FromString(*requests).visit)):
             for observer in self.after_download:
                 observer(version)
+        for observer in self.after_work if method in ("Upload", SUBMIT_EVALUATION) else ():
+            observer(parse_certificate(certificate).hospital)
         return replies
 
     def _execute(self, *arguments) -> None:
@@ -199,7 +205,8 @@ class Consortium(VirtualConsortium):
     def rejoin(self, hospital: str) -> None:
         """Take part again, with other images: a withdrawn vector is not accepted again."""
         self.add_images(hospital)
-        rejoin(self.agents[hospital].state, base_digest="")
+        with self._command(hospital) as settings:
+            rejoin(settings, base_digest="")
 
     def erase(self, hospital: str, within: timedelta = 28 * DAY) -> str:
         """Run `patient erase` for a patient of the training split, who stays in the data, and return the ID."""

@@ -59,6 +59,7 @@ class History:
         self._has_backup = self._is_restored = self._has_lost_work = False
         consortium.jobs.duration = rng.choice((timedelta(), 15 * MINUTE))
         consortium.aggregator.after_round.append(self._check_served)
+        consortium.aggregator.after_work.append(self._check_taken)
         consortium.aggregator.after_download.append(self._check_version)
 
     def run(self) -> None:
@@ -69,6 +70,7 @@ class History:
         events += [
             self.stop_or_return,
             self.erase_and_restore_agent,
+            self.withdraw_and_lose_state,
             self.kill_agent,
             self.kill_aggregator,
             self.spoil_job,
@@ -110,6 +112,16 @@ class History:
             self.consortium.withdraw(hospital)
             self._departed.add(hospital)
             self.withdrawn |= self.consortium.sent[hospital]
+
+    def withdraw_and_lose_state(self, hospital: str) -> None:
+        """Only the aggregator knows of the withdrawal, until the agent has connected."""
+        consortium = self.consortium
+        if consortium.sent[hospital] and hospital not in self._departed and not consortium.erased[hospital]:
+            backup = self.random.choice(({}, consortium.back_up_agent(hospital)))
+            self.withdraw_or_rejoin(hospital)
+            consortium.restore_agent(hospital, backup)
+            self._start(hospital)
+            consortium.run(MINUTE)
 
     def erase(self, hospital: str) -> None:
         consortium = self.consortium
@@ -200,6 +212,9 @@ class History:
         elif consortium.timeline and not self._is_restored:
             _, lost = consortium.timeline[-2]
             assert consortium.versions[lost.name].status.phase is Phase.REVOKED, "clients lose a model without need"
+
+    def _check_taken(self, hospital: str) -> None:
+        assert hospital not in self._departed, f"work of {hospital} is taken while its withdrawal stands"
 
     def _check_version(self, name: str) -> None:
         trainings = self.consortium.trainings_in(self.consortium.versions[name])

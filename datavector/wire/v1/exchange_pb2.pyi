@@ -199,7 +199,7 @@ class UploadReply(_message.Message):
     def __init__(self, vector: _Optional[str] = ...) -> None: ...
 
 class WithdrawRequest(_message.Message):
-    __slots__ = ("base_digest", "reason", "sent", "only_sent", "preview", "results", "base_digests", "erasures")
+    __slots__ = ("base_digest", "reason", "sent", "only_sent", "preview", "results", "base_digests", "erasures", "withdrawals", "rejoins")
     BASE_DIGEST_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
     SENT_FIELD_NUMBER: _ClassVar[int]
@@ -208,6 +208,8 @@ class WithdrawRequest(_message.Message):
     RESULTS_FIELD_NUMBER: _ClassVar[int]
     BASE_DIGESTS_FIELD_NUMBER: _ClassVar[int]
     ERASURES_FIELD_NUMBER: _ClassVar[int]
+    WITHDRAWALS_FIELD_NUMBER: _ClassVar[int]
+    REJOINS_FIELD_NUMBER: _ClassVar[int]
     base_digest: str
     reason: str
     sent: _containers.RepeatedCompositeFieldContainer[SentVector]
@@ -216,7 +218,17 @@ class WithdrawRequest(_message.Message):
     results: _containers.RepeatedScalarFieldContainer[str]
     base_digests: _containers.RepeatedScalarFieldContainer[str]
     erasures: _containers.RepeatedCompositeFieldContainer[Erasure]
-    def __init__(self, base_digest: _Optional[str] = ..., reason: _Optional[str] = ..., sent: _Optional[_Iterable[_Union[SentVector, _Mapping]]] = ..., only_sent: _Optional[bool] = ..., preview: _Optional[bool] = ..., results: _Optional[_Iterable[str]] = ..., base_digests: _Optional[_Iterable[str]] = ..., erasures: _Optional[_Iterable[_Union[Erasure, _Mapping]]] = ...) -> None: ...
+    withdrawals: _containers.RepeatedCompositeFieldContainer[WithdrawalName]
+    rejoins: _containers.RepeatedCompositeFieldContainer[WithdrawalName]
+    def __init__(self, base_digest: _Optional[str] = ..., reason: _Optional[str] = ..., sent: _Optional[_Iterable[_Union[SentVector, _Mapping]]] = ..., only_sent: _Optional[bool] = ..., preview: _Optional[bool] = ..., results: _Optional[_Iterable[str]] = ..., base_digests: _Optional[_Iterable[str]] = ..., erasures: _Optional[_Iterable[_Union[Erasure, _Mapping]]] = ..., withdrawals: _Optional[_Iterable[_Union[WithdrawalName, _Mapping]]] = ..., rejoins: _Optional[_Iterable[_Union[WithdrawalName, _Mapping]]] = ...) -> None: ...
+
+class WithdrawalName(_message.Message):
+    __slots__ = ("name", "base_digest")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    BASE_DIGEST_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    base_digest: str
+    def __init__(self, name: _Optional[str] = ..., base_digest: _Optional[str] = ...) -> None: ...
 
 class Erasure(_message.Message):
     __slots__ = ("name", "requested", "deadline", "base_digests", "vectors", "results", "withdrawn", "revoked_versions")
@@ -239,18 +251,22 @@ class Erasure(_message.Message):
     def __init__(self, name: _Optional[str] = ..., requested: _Optional[int] = ..., deadline: _Optional[int] = ..., base_digests: _Optional[_Iterable[str]] = ..., vectors: _Optional[_Iterable[_Union[SentVector, _Mapping]]] = ..., results: _Optional[_Iterable[str]] = ..., withdrawn: _Optional[int] = ..., revoked_versions: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Account(_message.Message):
-    __slots__ = ("erasures", "vectors", "results", "base_digests", "restored")
+    __slots__ = ("erasures", "vectors", "results", "base_digests", "restored", "withdrawals", "rejoins")
     ERASURES_FIELD_NUMBER: _ClassVar[int]
     VECTORS_FIELD_NUMBER: _ClassVar[int]
     RESULTS_FIELD_NUMBER: _ClassVar[int]
     BASE_DIGESTS_FIELD_NUMBER: _ClassVar[int]
     RESTORED_FIELD_NUMBER: _ClassVar[int]
+    WITHDRAWALS_FIELD_NUMBER: _ClassVar[int]
+    REJOINS_FIELD_NUMBER: _ClassVar[int]
     erasures: _containers.RepeatedCompositeFieldContainer[Erasure]
     vectors: _containers.RepeatedCompositeFieldContainer[SentVector]
     results: _containers.RepeatedCompositeFieldContainer[SentResults]
     base_digests: _containers.RepeatedScalarFieldContainer[str]
     restored: int
-    def __init__(self, erasures: _Optional[_Iterable[_Union[Erasure, _Mapping]]] = ..., vectors: _Optional[_Iterable[_Union[SentVector, _Mapping]]] = ..., results: _Optional[_Iterable[_Union[SentResults, _Mapping]]] = ..., base_digests: _Optional[_Iterable[str]] = ..., restored: _Optional[int] = ...) -> None: ...
+    withdrawals: _containers.RepeatedCompositeFieldContainer[WithdrawalName]
+    rejoins: _containers.RepeatedCompositeFieldContainer[WithdrawalName]
+    def __init__(self, erasures: _Optional[_Iterable[_Union[Erasure, _Mapping]]] = ..., vectors: _Optional[_Iterable[_Union[SentVector, _Mapping]]] = ..., results: _Optional[_Iterable[_Union[SentResults, _Mapping]]] = ..., base_digests: _Optional[_Iterable[str]] = ..., restored: _Optional[int] = ..., withdrawals: _Optional[_Iterable[_Union[WithdrawalName, _Mapping]]] = ..., rejoins: _Optional[_Iterable[_Union[WithdrawalName, _Mapping]]] = ...) -> None: ...
 
 class SentResults(_message.Message):
     __slots__ = ("base_digest", "version")

@@ -123,7 +123,8 @@ class ExchangeServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Withdraw(self, request, context):
-        """Permanently withdraws the caller's vectors, and revokes every model that contains them. Idempotent.
+        """Permanently withdraws the caller's vectors, and revokes every model that contains them. Until a rejoin names the
+        withdrawal, no vector and no results of the caller are accepted.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -137,8 +138,9 @@ class ExchangeServicer:
         raise NotImplementedError('Method not implemented!')
 
     def RepeatWithdrawal(self, request, context):
-        """Withdraws only what is listed, which is all that the caller has ever withdrawn, and schedules its erasures. After a
-        restore, the models with the caller's vectors wait for this call, even if it lists nothing.
+        """Withdraws what is listed, which is all that the caller has ever withdrawn, and records its withdrawals, rejoins and
+        erasures. A withdrawal that is new and stands also acts like Withdraw. After a restore, the caller's results and the
+        models with its vectors wait for this call, even if it lists nothing.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -5,6 +5,7 @@ import numpy as np
 from aggregator.receiver.service import Receiver
 from aggregator.resources.vector import last_sequence
 from aggregator.resources.version import ModelVersion
+from aggregator.store.hospital_withdrawals import read_withdrawals
 from datavector.artifacts.safetensors_io import write_tensors
 from datavector.wire.names import EvaluationReceipt
 from datavector.wire.poll_reply import version_of
@@ -25,6 +26,7 @@ class ScriptedReceiver(Receiver):
         self.to_evaluate = None
         self.to_train_from = None
         self.reports = []
+        self.work_while_withdrawn = 0
         self._versions = {}
 
     def publish(self) -> str:
@@ -73,13 +75,19 @@ class ScriptedReceiver(Receiver):
 
     async def _upload(self, request, call):
         reply = await super()._upload(request, call)
+        self._count_if_withdrawn(call.hospital)
         (spec,) = (vector.spec for vector in self.resources.vectors() if vector.name == reply.vector)
         if (spec.start or spec.top_up_of) and (spec.start or "") == self.to_train_from:
             self.to_train_from = None
         return reply
 
-    async def _submit_evaluation(self, report, _call):
+    async def _submit_evaluation(self, report, call):
+        self._count_if_withdrawn(call.hospital)
         self.reports.append(report)
         if report.version == self.to_evaluate:
             self.to_evaluate = None
         return EvaluationReceipt()
+
+    def _count_if_withdrawn(self, hospital):
+        if read_withdrawals(self.store.root, hospital).standing(self.base.digest):
+            self.work_while_withdrawn += 1

@@ -268,6 +268,7 @@ class History:
             self.troubles["archive away"] = 3
         while not has_ended():
             self.run_agent(sleep=lambda _: self.happen() or has_ended())
+        assert not self.aggregator.work_while_withdrawn
         self.inquiries.ask(self.settings)
         print("verdicts:", self.mode, dict(self.inquiries.verdicts))
 

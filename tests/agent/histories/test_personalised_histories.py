@@ -3,10 +3,12 @@
 - `current` is never an incomplete or unsigned personalised model, wherever the agent is killed.
 - No model is installed whose fit has read an excluded image, or has begun before a withdrawal.
 - No model outlives a revocation of which the agent has heard, or a withdrawal.
+- The aggregator takes nothing while a withdrawal stands there.
 - In the end, the newest release is personalised.
 """
 
 import os
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -73,6 +75,7 @@ class PersonalisedHistory(History):
         self.events_until_rejoin = 0
         wrap(monkeypatch, personalisation, "fit_personalised_model", self._fit)
         wrap(monkeypatch, personalisation, "install_model", self._install)
+        monkeypatch.setattr("agent.runtime.signal", Mock())
         wrap(monkeypatch, loop, "poll_aggregator", self._poll)
 
     def happen(self):
@@ -109,13 +112,13 @@ class PersonalisedHistory(History):
         for labels in self.folder.root.glob(f"*/{LABELS_FILE}"):
             if is_personalised(labels.parent.name.removesuffix(".partial")):
                 os.utime(labels, (0, 0))  # a later fit can give an equal model
-        self.state.ledger.decide(EntryKind.WITHDRAWAL)
+        self.state.ledger.decide(EntryKind.WITHDRAWAL, payload={"name": f"number-{self.withdrawals}"})
         if self._choose("the command goes on", "the command is killed") == "the command goes on":
             end_models(self.state)
             self._assert_no_withdrawn_model()
 
     def _rejoin(self):
-        rejoin(self.state, base_digest="")
+        rejoin(self.settings, base_digest="")
         self._assert_no_withdrawn_model()
         if self.trains:  # a withdrawn vector is not accepted again, so the agent is restarted with another seed
             training = self.settings.training.model_copy(update={"seed": 100 * self.withdrawals})

@@ -120,6 +120,6 @@ def test_former_guest_reads_and_uploads_nothing_until_it_rejoins(hospital, recei
     assert "was a guest" in caplog.text
     assert len(state.ledger.entries()) == 1
     assert (west.status.training_refusal, west.status.evaluation_refusal) == 2 * (Cause.NOT_REJOINED,)
-    rejoin(state, base_digest="")
+    rejoin(west.agent.settings, base_digest="")
     west.run(2)
     assert (west.first_vectors, west.status.training_refusal) == (1, "")

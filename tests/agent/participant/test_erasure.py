@@ -828,7 +828,7 @@ def test_withdraw_finishes_a_request_only_under_the_name_that_sent_its_uploads(a
     assert not requests(alone)[0].confirmed
     withdraw(alone.agent.settings, base_digest="", reason="")
     assert unconfirmed_deadline(alone.agent.state.ledger) == 0
-    rejoin(alone.agent.state, base_digest="")
+    rejoin(alone.agent.settings, base_digest="")
     alone.run(3)
     assert alone.agent.state.ledger.active_vectors()
 

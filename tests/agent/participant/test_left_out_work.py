@@ -53,6 +53,7 @@ class Consortium:
         parked.rename(second)
 
     def withdraw_west(self):
+        self.west.agent.state.ledger.decide("withdrawal")
         reply = self.west.agent.client.withdraw()
         self.receiver.reconcile()
         return reply

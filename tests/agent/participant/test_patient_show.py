@@ -239,7 +239,7 @@ def test_lineage_tells_what_is_withdrawn_from_what_is_in_force(members, receiver
     assert f"revoked: {', '.join(sorted(earlier - {vector}))}\n" in output
     assert "datavector withdraw" not in output
 
-    rejoin(north.agent.state, base_digest="")
+    rejoin(north.agent.settings, base_digest="")
     north.configure(training=Training(epochs=1, seed=1, device="cpu"))
     take_turns(north, south, rounds=2)
     in_force, output = lineage()

@@ -132,7 +132,7 @@ def test_withdrawal_leaves_no_decoded_image_and_no_report(members, consenting, r
         west.run_once()
     assert not copies(), "neither a running agent nor a new one decodes them again"
 
-    rejoin(state, base_digest=members[0].agent.state.read_announcement().base_digest)
+    rejoin(west.agent.settings, base_digest=members[0].agent.state.read_announcement().base_digest)
     state.images.mkdir()
     end_models(state)
     assert copies() == {"images"}, "the base model in use is no longer withdrawn"

@@ -16,6 +16,7 @@ from datavector.errors import (
     NotReady,
 )
 from datavector.wire.names import PollRequest
+from datavector.wire.withdrawals import new_withdrawal_name
 from tests.peers.serving import Serving, announce
 
 
@@ -60,9 +61,15 @@ class OfflineHospital:
 
 def queue_withdrawal(south: OfflineHospital) -> None:
     """Record a withdrawal, and write it into the bundle."""
-    south.ledger.decide("withdrawal")
+    south.ledger.decide("withdrawal", payload={"name": new_withdrawal_name()})
     with south.open_client() as client, pytest.raises(NotReady):
         client.withdraw()
+
+
+def queue_rejoin(south: OfflineHospital) -> None:
+    south.ledger.decide("rejoin")
+    with south.open_client() as client, pytest.raises(NotReady):
+        client.replay_withdrawals()
 
 
 def consents(receiver: Serving) -> list[bool]:

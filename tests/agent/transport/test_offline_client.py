@@ -33,7 +33,7 @@ from datavector.pki.authority import issue_hospital
 from datavector.release.checksums import hash_files
 from datavector.release.signature import read_signature
 from datavector.wire.names import PollRequest
-from tests.agent.transport.offline_hospital import OfflineHospital, consents, queue_withdrawal
+from tests.agent.transport.offline_hospital import OfflineHospital, consents, queue_rejoin, queue_withdrawal
 from tests.peers.serving import Serving, announce, make_base, write_random_vector
 
 
@@ -199,11 +199,10 @@ def test_relaying_bundle_twice_is_idempotent_and_older_bundle_is_rejected(
     south.relay()
     south.round_trip()
     assert south.ledger_states("vector")[-1] == "sent"
-    with south.open_client() as client, pytest.raises(NotReady, match="has not answered that yet"):
-        client.withdraw()
+    queue_withdrawal(south)
     withdrawal = Path(shutil.copy(south.bundle, tmp_path / "withdrawal.letter"))
     south.round_trip()
-    south.ledger.decide("rejoin")
+    queue_rejoin(south)
     other = write_random_vector(tmp_path / "other", small_base, seed=2)
     south.queue_upload(other, small_base, sequence=2)
     south.round_trip()
@@ -243,7 +242,7 @@ def withdraw_and_resend(
 
     def withdraw_rejoin_upload() -> None:
         queue_withdrawal(south)
-        south.ledger.decide("rejoin")
+        queue_rejoin(south)
         south.queue_upload(
             write_random_vector(vector_file.with_name("other"), small_base, seed=2), small_base, sequence=2
         )
@@ -311,7 +310,7 @@ def test_ledger_marks_vector_sent_if_delivered_before_withdrawal(south: OfflineH
 def test_corrupt_spooled_withdrawal_does_not_withdraw_everything(
     south: OfflineHospital, receiver: Serving, withdraw_and_resend
 ):
-    south.ledger.decide("withdrawal")
+    south.ledger.decide("withdrawal", "sha256:" + "0" * 64)
     with south.open_client() as client, pytest.raises(NotReady):
         client.withdraw("sha256:" + "0" * 64)
     (spooled,) = (south.state / "post" / "calls").glob("Withdraw-*/*")

@@ -185,6 +185,7 @@ def test_replay_restores_withdrawal_that_aggregator_lost(receiver, connect, vect
 def test_upload_is_blocked_after_withdrawal_until_rejoin(receiver, connect, vector, large_base, tmp_path):
     client = connect(receiver.address)
     upload(client, *vector)
+    client.ledger.decide("withdrawal")
     client.withdraw()
     other = write_random_vector(tmp_path / "other", large_base, seed=2)
     info = announce(other, large_base, sequence=2)
@@ -193,6 +194,7 @@ def test_upload_is_blocked_after_withdrawal_until_rejoin(receiver, connect, vect
         upload(client, other, info)
     assert read_ledger(client.ledger.path) == before
     client.ledger.decide("rejoin")
+    client.replay_withdrawals()
     assert upload(client, other, info).sent == info.size
 
 

@@ -142,7 +142,10 @@ def test_repeated_announce_and_withdraw_leaves_at_most_two_records(receiver, con
     for seed in range(5):
         path = write_random_vector(tmp_path / "tau", small_base, seed=seed)
         client.begin_upload(announce(path, small_base))
+        client.ledger.decide("withdrawal", payload={"name": str(seed)})
         assert len(client.withdraw().vectors) >= 1
+        client.ledger.decide("rejoin")
+        client.replay_withdrawals()
     records = [path for path in receiver.store.root.rglob("*") if path.is_file() and path.name.endswith("json")]
     assert len([path for path in records if "uploads" in path.parts or "withdrawn" in path.parts]) <= 2
 
