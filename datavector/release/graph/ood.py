@@ -24,12 +24,12 @@ MIN_IMAGES = 20  # fewer cannot give a threshold
 LAYER_AFTER_BLOCK = "encoder.layers.encoder_layer_{}.ln_1"
 EARLY_BLOCK = 4  # 3 and 5 are about as good
 SHRINKAGE = 0.5  # the weight of the isotropic part of the covariance
-# Reference images per retained principal component. More components detect no more OOD images, but reveal more about
-# the reference images: membership inference has an AUROC of 0.66 with 16 images per component, and of 1.00 with 2.
-IMAGES_PER_COMPONENT = 16
+# Reference patients per retained principal component. More components detect no more OOD images, but reveal more about
+# the reference set: with one image of each, membership inference has an AUROC of 0.66 at 16, and of 1.00 at 2.
+PATIENTS_PER_COMPONENT = 16
 # An early block tells single images apart better than the head's inputs do. So that its detector reveals no more, its
 # mean gets noise, and a smaller reference set than this gets no components.
-MIN_IMAGES_FOR_BLOCK_COMPONENTS = 100
+MIN_PATIENTS_FOR_BLOCK_COMPONENTS = 100
 FOLDS = 5  # of the cross-validation that sets the threshold
 THRESHOLD_STDS = 2.5  # above the reference set's mean distance
 # A narrow reference set is far from everything, and needs a margin for other hospitals' scanners. A broad one has no
@@ -52,11 +52,11 @@ class OodOptions(NamedTuple):
     has_components: bool = True
 
     @classmethod
-    def for_base(cls, base: BaseModelFolder, reference_images: int) -> OodOptions:
+    def for_base(cls, base: BaseModelFolder, reference_patients: int) -> OodOptions:
         block = max((block for block in range(1, EARLY_BLOCK + 1) if _count_features(base, block)), default=0)
         if not block:
             return cls()
-        has_components = reference_images >= MIN_IMAGES_FOR_BLOCK_COMPONENTS
+        has_components = reference_patients >= MIN_PATIENTS_FOR_BLOCK_COMPONENTS
         return cls(block, margin=1.3, mean_noise=1.5, has_components=has_components)
 
 
@@ -95,20 +95,24 @@ class OodDetector:
         Args:
             features: those of the reference set, shape (images, features).
             seed: of the noise. It must be secret, and the same for all releases, so that they do not average it out.
-            patients: a number for each image. One patient's images resemble each other, so they share a fold.
+            patients: a number for each image. One patient's images resemble each other, so they share a fold, and
+                count once towards the number of components.
             foreign: the features of synthetic images, which limit the margin.
         """
         if len(features) < MIN_IMAGES or not np.isfinite(features).all():
             return None
-        if patients is None or len(set(patients)) < FOLDS:
-            patients = np.arange(len(features))
-        folds = np.unique(patients, return_inverse=True)[1] % FOLDS
-        distances = [_fit(features[folds != fold], options).distances(features[folds == fold]) for fold in range(FOLDS)]
+        images = np.arange(len(features))
+        patients = images if patients is None else np.unique(patients, return_inverse=True)[1]
+        folds = (patients if len(set(patients)) >= FOLDS else images) % FOLDS
+        distances = [
+            _fit(features[folds != fold], patients[folds != fold], options).distances(features[folds == fold])
+            for fold in range(FOLDS)
+        ]
         held_out = np.concatenate(distances).astype(np.float64)
         threshold = float(held_out.mean() + THRESHOLD_STDS * held_out.std())
         if not 0 < threshold < np.inf:
             return None
-        detector = _fit(features, options)
+        detector = _fit(features, patients, options)
         room = np.inf if foreign is None else float(detector.distances(foreign).min()) / threshold
         threshold *= float(np.clip((room / ROOM_WITHOUT_MARGIN) ** ROOM_EXPONENT, 1, options.margin))
         noise_std = options.mean_noise * np.sqrt(features.var(axis=0).sum()) / len(features)
@@ -154,18 +158,18 @@ def _count_features(base: BaseModelFolder, block: int) -> int:
     return layer.elements if layer else 0
 
 
-def _fit(features: FloatArray, options: OodOptions) -> OodDetector:
+def _fit(features: FloatArray, patients: NDArray[np.int64], options: OodOptions) -> OodDetector:
     """Fit the mean and the shrunk covariance, without scaling distances to a threshold."""
     values = features.astype(np.float64)
     mean = values.mean(axis=0)
     _, singular_values, components = np.linalg.svd((values - mean) / np.sqrt(len(values)), full_matrices=False)
-    rank = len(values) // IMAGES_PER_COMPONENT
+    rank = len(set(patients)) // PATIENTS_PER_COMPONENT if options.has_components else 0
     variances = (1 - SHRINKAGE) * singular_values[:rank] ** 2
     isotropic = max(SHRINKAGE * (singular_values**2).sum() / values.shape[1], float(np.finfo(FLOAT).tiny))
     # The inverse of (isotropic I + V diag(variances) Vᵀ) is I / isotropic - V diag(lengths²) Vᵀ, by Woodbury's
     # identity.
     lengths = np.sqrt(1 / isotropic - 1 / (isotropic + variances))
     scaled = lengths[:, None] * components[:rank]
-    if not options.has_components:  # one of length 0, as not every runtime takes empty tensors
+    if not rank:  # one of length 0, as not every runtime takes empty tensors
         scaled = np.zeros_like(components[:1])
     return OodDetector(mean.astype(FLOAT), scaled.astype(FLOAT), float(1 / isotropic))

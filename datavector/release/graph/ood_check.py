@@ -29,7 +29,7 @@ def fit_and_check_detector(
     reference = load_reference(base)
     if reference is None:
         return CheckedDetector()
-    options = OodOptions.for_base(base, len(reference.images))
+    options = OodOptions.for_base(base, len(set(reference.patients)))
     foreign = draw_foreign_images(base.input)
     known = None if options.block else head_inputs
     images = np.concatenate([foreign, reference.images]) if known is None else foreign

@@ -109,6 +109,13 @@ def test_ood_score_is_finite_and_leaves_predictions_unchanged(release: Path, tin
             np.testing.assert_allclose(actual, expected, atol=1e-6)
 
 
+@pytest.mark.parametrize(("patients", "rank"), [(3, 0), (15, 0), (56, 3), (448, 28)])
+def test_rank_counts_patients_and_not_images(patients, rank):
+    features = np.random.default_rng(0).normal(size=(448, 32)).astype(np.float32)
+    detector = OodDetector.fit(features, OodOptions(), patients=np.arange(448) % patients)
+    assert (detector.components.any(axis=1).sum(), len(detector.components)) == (rank, max(rank, 1))
+
+
 def test_small_reference_set_gets_no_components_and_a_mean_whose_noise_raises_no_alarms(tmp_path: Path, monkeypatch):
     register_tiny_dinov2(monkeypatch)
     options = OodOptions.for_base(small_base(tmp_path / "base", ("a", "b")), 20)
