@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from contextlib import suppress
+from datetime import timedelta
 
 from agent.identity import Identity
 from agent.patient.plan import Plan
@@ -14,7 +15,9 @@ from datavector.utils.console import format_count
 from datavector.utils.log import printable
 
 REFIT = "The agent fits the personalised model again, or else deletes it at the deadline, but not within a day."
-NO_REPLACEMENT = "No replacement will come from this hospital, as {}. The others must build a model without it."
+KEEPS_VECTOR = "This hospital's newest vector does not hold them."
+NO_NEW_MODEL = "A NEW MODEL MAY NOT COME: {}. Ask the coordinator first, or all clients may lose the model."
+NO_PREVIEW = "The aggregator cannot be asked now which models that revokes, and whether a new one can come."
 
 
 def describe_consequences(settings: AgentSettings, plan: Plan) -> Iterator[str]:
@@ -43,38 +46,47 @@ def _describe_withdrawal(settings: AgentSettings, plan: Plan) -> Iterator[str]:
     listed = [vector_name(hospital, *vector) for vector in vectors]
     listed += [f"the evaluation results of {format_count(len(results), 'version')}"] * bool(results)
     deadline = max(request.deadline for request in requests)
-    is_immediate = not (plan.order.within and vectors)
-    when = "now" if is_immediate else f"once no model with them is in use, but by {deadline:%Y-%m-%d %H:%M}Z"
-    yield f"This permanently withdraws, {when}: {', '.join(listed)}"
+    is_immediate = plan.order.within == timedelta()
+    hindrance = _find_hindrance(settings, plan)
+    announced = plan.lookup.state.read_announcement()
+    keeps_vector = bool(announced.sha256) and (announced.base_digest, announced.sha256) not in vectors
     preview = None
     if not settings.offline_dir:  # a question would take another trip
         with suppress(DataVectorError), connect(settings, patience_seconds=0) as client:
-            preview = client.preview_erasure(vectors, results)
+            preview = client.preview_erasure(vectors, results, sends_replacement=keeps_vector or not hindrance)
+    needs_no_model = preview is not None and not (vectors or preview.revoked_versions)
+    wait = f"once no model with them is in use, but by {deadline:%Y-%m-%d %H:%M}Z"
+    yield f"This permanently withdraws, {'now' if is_immediate or needs_no_model else wait}: {', '.join(listed)}"
     if preview is None:
-        yield "That revokes all models with these vectors, and may cost thresholds. The aggregator cannot be asked now."
+        yield NO_PREVIEW
     else:
         yield f"That revokes: {', '.join(preview.revoked_versions) or 'no model'}"
-        for version in preview.lose_thresholds:
-            yield f"The served model {version} loses thresholds, and makes no decisions for those classes."
         if is_immediate:
             yield from describe_lost_models(preview)
-    if vectors:
-        yield _describe_replacement(settings, plan, vectors)
+    base = plan.lookup.listing.base
+    if base and base.is_retired and not needs_no_model:
+        yield "No model replaces the served one until the policy has left its retired base model."
+        return
+    outlook = preview.outlook if preview and preview.HasField("outlook") else None
+    is_promised = outlook is not None and not outlook.obstacles
+    if vectors and not (keeps_vector or hindrance):
+        yield "The agent trains again without them" + ", and the consortium builds a new model" * is_promised + "."
+    else:
+        if vectors:
+            yield KEEPS_VECTOR if keeps_vector else f"No replacement will come from this hospital, as {hindrance}."
+        if is_promised:
+            yield "The consortium builds a new model."
+    if outlook and outlook.obstacles:
+        yield NO_NEW_MODEL.format("; ".join(outlook.obstacles))
 
 
-def _describe_replacement(settings: AgentSettings, plan: Plan, vectors: list[tuple[str, str]]) -> str:
+def _find_hindrance(settings: AgentSettings, plan: Plan) -> str:
+    """Return why this hospital cannot train again, to follow the word "as"; empty if it can."""
     listing = plan.lookup.listing
-    announced = plan.lookup.state.read_announcement()
     erased = {record for person in plan.people for record in person.records}
     erased.update(image.record for image in listing.images if not image.is_admitted)
-    if listing.base and listing.base.is_retired:
-        return "No model replaces the served one until the policy has left its retired base model."
     if not settings.training.enabled:
-        return NO_REPLACEMENT.format("training.enabled is false")
+        return "training.enabled is false"
     if listing.error:
-        return NO_REPLACEMENT.format("long as its data cannot be read")
-    if not listing.can_train(settings, erased):
-        return NO_REPLACEMENT.format("too few images remain to train on")
-    if announced.sha256 and (announced.base_digest, announced.sha256) not in vectors:
-        return "This hospital's newest vector does not hold them."
-    return "The agent trains again without them, and the consortium builds a new model."
+        return "long as its data cannot be read"
+    return "" if listing.can_train(settings, erased) else "too few images remain to train on"

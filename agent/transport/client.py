@@ -263,9 +263,17 @@ class Client(Connection):
         ledger.withdrawal_records().add_to(request)
         return self._withdraw(EntryKind.WITHDRAWAL, "Withdraw", request)
 
-    def preview_erasure(self, vectors: Iterable[tuple[str, str]], results: Iterable[str]) -> WithdrawReply:
+    def preview_erasure(
+        self, vectors: Iterable[tuple[str, str]], results: Iterable[str], *, sends_replacement: bool
+    ) -> WithdrawReply:
         """Ask what the withdrawal of only these vectors, and of the results on these versions, would cost."""
-        request = WithdrawRequest(sent=_to_messages(vectors), results=results, only_sent=True, preview=True)
+        request = WithdrawRequest(
+            sent=_to_messages(vectors),
+            results=results,
+            only_sent=True,
+            preview=True,
+            sends_replacement=sends_replacement,
+        )
         return self._withdraw(EntryKind.WITHDRAWAL_PREVIEW, "PreviewWithdrawal", request)
 
     def replay_withdrawals(

@@ -268,7 +268,8 @@ class Reconciler:
             with suppress(ApiUnavailable):
                 self._record_withdrawals(snapshot, errors)
             withdrawn = effective_withdrawals(self._inbox.withdrawn(), last_view.vectors, last_view.versions)
-            revoked = {version.name for version in revoke_affected(withdrawn, last_view.versions, utc_now())}
+            affected = revoke_affected(withdrawn, last_view.versions, utc_now(), self._inbox.erased_results())
+            revoked = {version.name for version in affected}
             revoked |= {version.name for version in snapshot.versions if version.status.phase is Phase.REVOKED}
             remaining = [version for version in last_view.versions if version.name not in revoked]
             publish_releases(remaining, self.store, snapshot.hold)

@@ -51,6 +51,7 @@ def take_snapshot(
     registered_vectors = registry.vectors()
 
     withdrawals = effective_withdrawals(inbox.withdrawn(), registered_vectors, versions)
+    erased_results = inbox.erased_results()
     unrecorded_withdrawals = []
     for vector in registered_vectors:
         is_withdrawn_in_registry = not vector.has_consent
@@ -62,7 +63,7 @@ def take_snapshot(
         mark_withdrawn(vector, now) if vector.spec.artifact.digest in withdrawn else vector
         for vector in registered_vectors
     ]
-    revoked = {version.name: version for version in revoke_affected(withdrawn, versions, now)}
+    revoked = {version.name: version for version in revoke_affected(withdrawn, versions, now, erased_results)}
 
     by_base = group_by_base(vectors, previous.by_base)
     blobs = store.blobs()
@@ -99,6 +100,7 @@ def take_snapshot(
         "presumed_merged": store.presumed_merged(),
         "withdrawn_hospitals": frozenset(withdrawal.hospital for withdrawal in withdrawals.values()) - consenting,
         "erasures": erasures,
+        "erased_results": frozenset(erased_results),
         "replay_grace_until": store.recovered_at() + REPLAY_GRACE,
         "hold": hold,
         "running": running,

@@ -40,11 +40,12 @@ class Accounts:
         """
         stored = {request.name: request for request in self._requests(hospital)}
         received = {digest for _, digest in self._vectors(hospital)}
+        external = {version.name for version in self._resources.versions() if hospital not in version.hospitals}
         for erasure in erasures:
             earlier = stored.get(erasure.name)
             request = _parse(hospital, erasure, received).combine(earlier)
-            is_empty = not (request.vectors or request.results)
-            is_due = bool(erasure.withdrawn) or is_empty or request.is_due(utc_now())
+            needs_no_model = not request.vectors and request.results <= external
+            is_due = bool(erasure.withdrawn) or needs_no_model or request.is_due(utc_now())
             if request == earlier and (request.withdrawn_at or not is_due):
                 continue
             if len(glob(self._store.root, f"withdrawn/scheduled.{hospital}.*")) >= MAX_REVISIONS:
@@ -52,6 +53,8 @@ class Accounts:
             if is_due:
                 self._carry_out(request)
             else:
+                for version in request.results & external:  # these only leave the report
+                    ResultWithdrawals(self._store.root).record(hospital, version)
                 request.save(self._store.root)
             logger.info(LogFields({"hospital": hospital, "erasure": request.name, "deadline": str(request.deadline)}))
         for request in self._requests(hospital) if is_leaving else ():
@@ -75,6 +78,11 @@ class Accounts:
             restored=last_restore_ns(self._store),
         )
         return read_withdrawals(self._store.root, hospital).add_to(account)
+
+    def revoked_with(self, hospital: str, results: Collection[str]) -> list[str]:
+        """Return the versions that an erasure of the hospital's results on these versions would revoke."""
+        listed = (version for version in self._resources.versions() if version.name in results)
+        return [version.name for version in listed if hospital in version.hospitals]
 
     def _requests(self, hospital: str) -> list[ScheduledWithdrawal]:
         return [request for request in read_scheduled(self._store.root) if request.hospital == hospital]

@@ -1,17 +1,16 @@
 """Evaluations: a hospital runs a release on its held-out patients, and submits the results."""
 
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection
 
 from aggregator.receiver.metrics import Metrics
 from aggregator.receiver.resource_view import ResourceView
-from aggregator.resources.version import ModelVersion, served_by_policy
+from aggregator.resources.version import ModelVersion
 from aggregator.store.files import Store
 from aggregator.store.hospital_withdrawals import require_taking_part
 from aggregator.store.result_withdrawals import ALL_VERSIONS, ResultWithdrawals
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.evaluation.contradictions import find_contradicted_classes
 from datavector.evaluation.patient_counts import PatientEvaluation
-from datavector.release.lineage import read_description, thresholds
 from datavector.utils.console import format_count
 from datavector.wire.evaluation_reports import parse_evaluation
 from datavector.wire.names import EvaluationReport
@@ -63,20 +62,6 @@ class Evaluations:
             for scope in scopes:
                 withdrawals.record(hospital, scope)
         return sorted(stored if ALL_VERSIONS in scopes else stored & scopes)
-
-    def find_lost_thresholds(self, hospital: str, names: Collection[str]) -> Iterator[str]:
-        """Yield those of these versions that are served, and have a threshold only thanks to the hospital's results."""
-        from datavector.release.write import with_results  # only this preview needs the release's pages
-
-        for version in served_by_policy(self._resources.versions()).values():
-            if version.name in names:
-                description = read_description(self._store.release(version.name))
-                others = self._store.load_evaluations(version.name)
-                others.pop(hospital, None)
-                original = (self._store.report(version.name) or {}).get("evaluation")
-                remaining = with_results(description, others, frozenset(version.hospitals), original)
-                if thresholds(description).keys() - thresholds(remaining).keys():
-                    yield version.name
 
     def complete(self, hospital: str, version: ModelVersion, base: BaseModelFolder, report: EvaluationReport) -> str:
         """Store a hospital's evaluation results.

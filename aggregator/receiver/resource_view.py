@@ -72,10 +72,13 @@ class ResourceView(ResourceReader):
         restored.
         """
         revoked_by_name = {version.name: version.status.phase is Phase.REVOKED for version in self.versions()}
+        erased = {name for request in self._inbox.scheduled() for name in request.revoked}
         revoke_unknown = any(
             revoked_by_name or not withdrawal.only_said for withdrawal in self._inbox.withdrawn().values()
         )
-        return sorted(name for name in set(version_names) if revoked_by_name.get(name, revoke_unknown))
+        return sorted(
+            name for name in set(version_names) if revoked_by_name.get(name, revoke_unknown or name in erased)
+        )
 
     def inbox_size(self) -> int:
         """Return the number of uploaded vectors that are not in the registry yet."""
@@ -242,6 +245,7 @@ def with_withdrawals(view: View, inbox: Inbox) -> View:
     vectors = tuple(
         mark_withdrawn(vector, now) if vector.spec.artifact.digest in withdrawals else vector for vector in view.vectors
     )
-    revoked = {version.name: version for version in revoke_affected(withdrawals, view.versions, now)}
+    affected = revoke_affected(withdrawals, view.versions, now, inbox.erased_results())
+    revoked = {version.name: version for version in affected}
     versions = tuple(revoked.get(version.name, version) for version in view.versions)
     return view.model_copy(update={"vectors": vectors, "versions": versions})

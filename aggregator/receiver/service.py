@@ -33,6 +33,7 @@ from aggregator.receiver.polls import (
     status_after_poll,
     status_after_withdrawal,
 )
+from aggregator.receiver.replacement import find_obstacles
 from aggregator.receiver.resource_view import ResourceView
 from aggregator.receiver.tls_credentials import ReloadingCredentials
 from aggregator.receiver.training_requests import TrainingRequests
@@ -85,6 +86,7 @@ from datavector.wire.v1.exchange_pb2 import (
     FetchRequest,
     FileInfo,
     LostModel,
+    Outlook,
     PolicyInfo,
     UploadOpen,
     UploadReply,
@@ -446,10 +448,9 @@ class Receiver:
         results = self._evaluations.withdraw(call.hospital, request)
         reply = WithdrawReply(vectors=vectors, revoked_versions=versions, results=results)
         if request.preview:
-            reply.lost_models.extend(self._lost_models(call.hospital, versions))
-            reply.lose_thresholds.extend(
-                self._evaluations.find_lost_thresholds(call.hospital, {*results} - {*versions})
-            )
+            reply.revoked_versions.extend(self._accounts.revoked_with(call.hospital, {*request.results} - {*versions}))
+            reply.lost_models.extend(self._lost_models(call.hospital, reply.revoked_versions))
+            self._add_outlook(reply, call.hospital, request)
             return reply
         completed = self._keep_withdrawals(call.hospital, records, request)
         is_leaving = not (request.only_sent or request.base_digest)
@@ -493,6 +494,13 @@ class Receiver:
                 cohort_size = policy.status.cohort_size
                 willing = set(policy.status.top_up_hospitals) - {hospital}
                 yield LostModel(policy=policy.name, cohort_size=cohort_size, lacks_top_ups=len(willing) < cohort_size)
+
+    def _add_outlook(self, preview: WithdrawReply, hospital: str, request: WithdrawRequest) -> None:
+        for policy in self.resources.policies():
+            served = newest_served(self._policy_versions(policy.name))
+            if served and served.name in preview.revoked_versions:
+                obstacles = find_obstacles(policy, served, read_agents(self.store, policy.name), hospital, request)
+                preview.outlook.MergeFrom(Outlook(obstacles=obstacles))
 
     def _record_replay(self, call: Call, request: WithdrawRequest) -> None:
         answered = {*request.base_digests, *(sent.base_digest for sent in request.sent)}

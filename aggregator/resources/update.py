@@ -49,7 +49,7 @@ REASONS = {
     UpdateReason.NEW_BASE_MODEL: "because the policy got a new base model",
     UpdateReason.NEW_DATA: "because hospitals sent new data",
     UpdateReason.JOINING_HOSPITAL: "because a hospital joined",
-    UpdateReason.ERASURE: "because a hospital is about to withdraw vectors",
+    UpdateReason.ERASURE: "because a hospital is about to withdraw uploads",
     UpdateReason.WITHDRAWAL: "because a hospital withdrew vectors",
     UpdateReason.INPUT_LOST: "because an input of the model was lost or quarantined",
     UpdateReason.ADMIN_ACTION: "after an administrator's action",

@@ -581,7 +581,8 @@ def _read_store_lineage(root: Path) -> Lineage:
 
 
 def _withdrawn_data(root: Path, lineage: Lineage) -> WithdrawnData:
-    return lineage.withdrawn_data(without_void(Inbox(root).withdrawn(), lineage).keys())
+    inbox = Inbox(root)
+    return lineage.withdrawn_data(without_void(inbox.withdrawn(), lineage).keys(), inbox.erased_results())
 
 
 def _without_withdrawn(

@@ -24,7 +24,7 @@ from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector
 from aggregator.resources.version import ModelVersion
 from aggregator.store.files import STORE_MARKER
-from aggregator.store.lineage import Lineage
+from aggregator.store.lineage import ErasedResults, Lineage
 from aggregator.store.scheduled_withdrawals import REVISIONS, ScheduledWithdrawal, read_scheduled
 from datavector.artifacts.vector import vector_name
 from datavector.errors import UsageError
@@ -185,6 +185,11 @@ class Inbox:
                         request.hospital, base_digest, digest, time, unverified=unverified
                     )
         return self._withdrawn
+
+    def erased_results(self) -> set[ErasedResults]:
+        """Return the evaluation results that the scheduled withdrawals which are due take from their versions."""
+        due = (request for request in self.scheduled() if request.is_due(utc_now()))
+        return {results for request in due for results in request.erased_results}
 
     def scheduled(self) -> list[ScheduledWithdrawal]:
         return read_scheduled(self._store)

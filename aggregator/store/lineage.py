@@ -1,7 +1,8 @@
 """The deletion rule: which data must go when consent is withdrawn. The store and its backups both follow it.
 
 A withdrawal deletes the vector, every version that contains it, and every vector that was retrained from one of those
-versions. A version of DataVector up to 0.22.0 may also list guests' statistics, which count like its vectors.
+versions. An erasure also deletes the versions on which it withdraws a contributor's evaluation results. A version of
+DataVector up to 0.22.0 may also list guests' statistics, which count like its vectors.
 
 Tests: tests/aggregator/control/planning/test_revocation.py, tests/aggregator/store/test_histories.py.
 """
@@ -24,6 +25,13 @@ class Upload(NamedTuple):
 
     hospital: str
     digest: str
+
+
+class ErasedResults(NamedTuple):
+    """A hospital's evaluation results on a version, which an erasure lists."""
+
+    hospital: str
+    version: str
 
 
 class VersionOrigin(NamedTuple):
@@ -104,15 +112,16 @@ class Lineage:
         sources = {source for version in self.versions for source in version.sources}
         return sources | {upload for upload, _ in self.vectors}
 
-    def withdrawn_data(self, digests: Collection[str]) -> WithdrawnData:
-        """Apply the deletion rule to the withdrawn uploads with these digests, and to versions that are Revoked.
+    def withdrawn_data(self, digests: Collection[str], results: Collection[ErasedResults] = ()) -> WithdrawnData:
+        """Apply the deletion rule to the uploads with these digests, to `results`, and to versions that are Revoked.
 
         One step suffices, because a version lists the sources of the versions that it builds on among its own.
         """
         versions = {
             version.name
             for version in self.versions
-            if version.phase == Phase.REVOKED or any(source.digest in digests for source in version.sources)
+            if version.phase == Phase.REVOKED
+            or any(source.digest in digests or (source.hospital, version.name) in results for source in version.sources)
         }
         retrained = {upload for upload, start in self.vectors if start in versions}
         return WithdrawnData(digests, versions, retrained)

@@ -5,7 +5,10 @@
 A request is the combination of its revisions: the earliest of each time, and the union of each list. So the receiver
 and the reconciler need no lock, and neither a repeated call nor a restore can extend a deadline.
 
-`Inbox.withdrawn` counts the vectors as withdrawn from the deadline on, even if no process has been running.
+A version's thresholds come from its contributors' evaluation results, and one can be a single patient's noisy score. So
+a contributor's results count like its vectors: their withdrawal revokes the version.
+
+`Inbox` counts the uploads as withdrawn from the deadline on, even if no process has been running.
 
 Tests: tests/aggregator/receiver/test_erasures.py.
 """
@@ -20,6 +23,7 @@ from typing import Any, Literal
 
 from aggregator.resources.common import Digest, FrozenModel, Name, ObjectName
 from aggregator.resources.version import ModelVersion
+from aggregator.store.lineage import ErasedResults
 from aggregator.store.result_withdrawals import ResultWithdrawals
 from datavector.utils.disk_reserve import with_reserve
 from datavector.utils.fs import write_json
@@ -38,7 +42,7 @@ class ScheduledWithdrawal(FrozenModel):
         vectors: The digests of each listed vector's base model, and of the vector.
         verified: Those that the aggregator had from this hospital. The others' withdrawal binds no other hospital.
         results: The versions whose evaluation results are listed.
-        unneeded_at: When the reconciler first found the vectors in no model that is in use.
+        unneeded_at: When the reconciler first found the uploads in no model that is in use.
         revoked: The versions that the withdrawal has revoked.
     """
 
@@ -58,9 +62,16 @@ class ScheduledWithdrawal(FrozenModel):
     def lists(self, hospital: str, base_digest: str, digest: str) -> bool:
         return hospital == self.hospital and (base_digest, digest) in self.vectors
 
+    @property
+    def erased_results(self) -> set[ErasedResults]:
+        """A request that is carried out revokes nothing anew: up to 0.23.0, versions outlived their results."""
+        versions = self.results & self.revoked if self.withdrawn_at else self.results
+        return {ErasedResults(self.hospital, version) for version in versions}
+
     def is_in(self, version: ModelVersion) -> bool:
-        """Whether a version depends on a listed vector."""
-        return any(
+        """Whether a version depends on a listed upload."""
+        has_results = self.hospital in version.hospitals and (self.hospital, version.name) in self.erased_results
+        return has_results or any(
             self.lists(source.hospital, version.spec.base_model_ref, source.digest) for source in version.sources
         )
 
@@ -85,9 +96,12 @@ class ScheduledWithdrawal(FrozenModel):
     def carry_out(self, store: Path, versions: Collection[ModelVersion], now: datetime) -> None:
         """Withdraw the listed results, and then the vectors."""
         results = ResultWithdrawals(store)
-        for name in self.results.intersection(version.name for version in versions):
+        known = {version.name for version in versions}
+        # After a restore, the files of a version can be back before its resource, which says who has contributed.
+        unknown = self.results.intersection(results.versions_with_results(self.hospital)) - known
+        for name in self.results & known | unknown:
             results.record(self.hospital, name)
-        revoked = frozenset(version.name for version in versions if self.is_in(version))
+        revoked = self.revoked.union(unknown, (version.name for version in versions if self.is_in(version)))
         self.model_copy(update={"withdrawn_at": now, "revoked": revoked}).save(store)
 
 

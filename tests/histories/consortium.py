@@ -208,11 +208,11 @@ class Consortium(VirtualConsortium):
         with self._command(hospital) as settings:
             rejoin(settings, base_digest="")
 
-    def erase(self, hospital: str, within: timedelta = 28 * DAY) -> str:
-        """Run `patient erase` for a patient of the training split, who stays in the data, and return the ID."""
+    def erase(self, hospital: str, within: timedelta = 28 * DAY, split: str = "train") -> str:
+        """Run `patient erase` for a patient of a split, who stays in the data, and return the ID."""
         erased = {patient for patients in self.erased[hospital].values() for patient in patients}
-        patient = next(patient for patient in self.images[hospital].training_patients() if patient not in erased)
-        self.images[hospital].add(1)
+        patient = next(patient for patient in self.images[hospital].patients(split) if patient not in erased)
+        self.images[hospital].add(1, split)
         with self._command(hospital) as settings:
             erase_patients(settings, Order([patient], within), lambda _: True)
         self.erased[hospital][read_erasures(self.agents[hospital].state.ledger)[-1].name] = [patient]

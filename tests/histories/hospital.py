@@ -66,8 +66,8 @@ class Images:
         self._count += count
         self._write()
 
-    def training_patients(self) -> list[str]:
-        return [patient for patient, row in self._rows.items() if row.endswith("train")]
+    def patients(self, split: str) -> list[str]:
+        return [patient for patient, row in self._rows.items() if row.endswith(split)]
 
     def rename(self, patient: str, name: str) -> None:
         self._rows[name] = self._rows.pop(patient).replace(f",{patient},", f",{name},")

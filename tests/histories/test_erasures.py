@@ -6,7 +6,7 @@ from aggregator.control.planning.erasures import HANDOVER
 from aggregator.resources.version import Phase
 from aggregator.store.scheduled_withdrawals import read_scheduled
 from tests.aggregator.registries.backends import KUBERNETES
-from tests.histories.consortium import DAY, HOUR, WEEK, Consortium
+from tests.histories.consortium import DAY, HOUR, MINUTE, WEEK, Consortium
 from tests.histories.erasure_timing import measure
 from tests.histories.promises import revealed_groups, served_patients
 
@@ -44,9 +44,45 @@ def test_erasure_skips_the_minimum_interval_and_costs_no_day_without_a_model(new
     assert max(consortium.trainings.values()) == 2
 
 
-def test_deadline_revokes_the_model_if_no_cohort_replaces_it(new_consortium):
+@pytest.mark.parametrize("within", [0 * DAY, 28 * DAY], ids=["now", "28 days"])
+@pytest.mark.parametrize(
+    "spec",
+    [{}, {"generations": {"most": 0}}, {"historyLimit": 1}, {"trigger": {"together": 1}, "generations": {"most": 0}}],
+    ids=["defaults", "no retraining", "short history", "no cohorts"],
+)
+def test_tested_patient_costs_the_version_but_no_vector(new_consortium, spec, within):
+    consortium = with_model(new_consortium(expectedMembers=[*"abc"], **spec))
+    before = consortium.served
+    consortium.erase("a", within, "test")
+    consortium.run(MINUTE)
+    assert (consortium.served == before) == bool(within)
+    consortium.finish_updates(within=5 * DAY)
+    assert consortium.versions[before.name].status.phase is Phase.REVOKED
+    assert consortium.served.spec.generation == before.spec.generation
+    assert consortium.served.status.evaluation.hospitals.keys() == {*"abc"}
+    assert all(vector.has_consent for vector in consortium.vectors.values())
+    assert not (within and had_a_gap(consortium))
+    assert spec.get("trigger") or not revealed_groups(consortium)
+
+
+def test_restore_of_an_older_backup_does_not_bring_back_a_tested_patients_version(new_consortium):
     consortium = with_model(new_consortium(expectedMembers=[*"abc"]))
-    consortium.erase("a", within=5 * DAY)
+    before = consortium.served.name
+    consortium.back_up()
+    consortium.erase("a", split="test")
+    consortium.finish_updates()
+    changes = len(consortium.timeline)
+    consortium.restore()
+    consortium.run(HOUR)
+    consortium.finish_updates()
+    assert before not in {served.name for _, served in consortium.timeline[changes:] if served}
+    assert consortium.served.status.evaluation.hospitals.keys() == {*"abc"}
+
+
+@pytest.mark.parametrize("split", ["train", "test"])
+def test_deadline_revokes_the_model_if_no_cohort_replaces_it(new_consortium, split):
+    consortium = with_model(new_consortium(expectedMembers=[*"abc"], generations={"most": 0}))
+    consortium.erase("a", 5 * DAY, split)
     consortium.stop(*"abc")
     consortium.run(5 * DAY - HOUR)
     assert not had_a_gap(consortium)

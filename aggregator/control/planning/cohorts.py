@@ -2,7 +2,8 @@
 
 A vector is new if no earlier merge has held it. Whoever adds and subtracts models then always keeps a whole cohort:
 that of the newest model in the combination. So no combination is one hospital's vectors. Merging exactly the same
-vectors again is allowed, since it adds nothing to combine.
+vectors again is allowed, since it adds nothing to combine. But a version that an erasure revokes needs a successor with
+another name, and so with new vectors.
 
 Earlier merges are those of every policy, also if they were revoked or deleted, because copies may survive.
 """
@@ -25,7 +26,7 @@ def with_new_vector(state: PolicyState, added: Collection[VersionInput]) -> set[
 
 def missing_from_cohort(state: PolicyState, merge: ModelVersion | None) -> int:
     """Return how many new vectors a merge lacks. None stands for a merge without any vector."""
-    if merge is None:
+    if merge is None or state.is_erased(merge):
         return state.cohort_size
     if is_repetition(state, merge) or (state.cohort_size == 1 and not merge.spec.start):
         return 0
@@ -33,7 +34,9 @@ def missing_from_cohort(state: PolicyState, merge: ModelVersion | None) -> int:
 
 
 def is_repetition(state: PolicyState, merge: ModelVersion) -> bool:
-    """Whether an earlier merge has added exactly the same vectors to the same model."""
+    """Whether an earlier merge has added exactly the same vectors to the same model, and may be built again."""
+    if state.is_erased(merge):
+        return False
     if merge.spec.start:
         return merge.spec.backbone_id in state.released
     return merge.added_vectors in state.released.values()

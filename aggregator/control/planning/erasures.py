@@ -1,7 +1,7 @@
 """Erasures: a hospital removes a patient from the models without interrupting service.
 
-A withdrawal revokes every model with the withdrawn vectors. So the hospital schedules it, and an update first builds a
-model without the listed vectors. They are withdrawn once no model with them is in use, or else at the deadline.
+A withdrawal revokes every model with the withdrawn uploads. So the hospital schedules it, and an update first builds a
+model without the listed uploads. They are withdrawn once no model with them is in use, or else at the deadline.
 
 Tests: tests/aggregator/control/planning/test_erasures.py, tests/aggregator/receiver/test_erasures.py,
 tests/histories/test_erasures.py.
@@ -20,7 +20,7 @@ HANDOVER = timedelta(minutes=2)  # for servers to fetch and load the replacement
 
 
 class Followers(NamedTuple):
-    """The hospitals that may still be serving a model with listed vectors, and how long they have to move on."""
+    """The hospitals that may still be serving a model with listed uploads, and how long they have to move on."""
 
     hospitals: set[str]
     until: datetime
@@ -43,7 +43,7 @@ def plan_erasure(erasure: ScheduledWithdrawal, snapshot: Snapshot, now: datetime
 
 
 def awaited_followers(erasure: ScheduledWithdrawal, state: PolicyState, now: datetime) -> Followers:
-    """Hospitals have `generations.waitSeconds`, from when a newer model without the listed vectors is served."""
+    """Hospitals have `generations.waitSeconds`, from when a newer model without the listed uploads is served."""
     merges = [*filter(_may_be_in_use, state.merges)]
     holding = [version.name for version in merges if erasure.is_in(version)]
     later = merges[merges.index(state.by_name[holding[0]]) :] if holding else []

@@ -33,18 +33,19 @@ def first_slots(state: PolicyState) -> Mapping[str, DataVector]:
     If only top-ups have arrived since the newest merge, its own vectors are used again, which needs no cohort.
     """
     newest = state.newest_merge
-    if newest is None or with_new_data(state, newest):
+    if newest is None or state.base is None or with_new_data(state, newest):
         return state.first_vectors
     merged = _merged_first_vectors(state, newest)
     usable = {name: vector for name, vector in merged.items() if vector.is_usable and not state.is_listed(vector)}
     is_intact = usable.keys() == {entry.hospital for entry in newest.summed_inputs}
-    return usable if is_intact else state.first_vectors
+    is_repeatable = is_intact and not state.is_erased(new_version(state.policy, state.base, usable.values()))
+    return usable if is_repeatable else state.first_vectors
 
 
 def retrained_slots(state: PolicyState, parent: ModelVersion) -> Mapping[str, DataVector]:
     """Return the vectors that retraining would add to `parent` now.
 
-    Once `parent` is free of an erasure's listed vectors, nothing that depends on them may come back in.
+    Once `parent` is free of an erasure's listed uploads, nothing that depends on them may come back in.
     """
     erasures = [erasure for erasure in state.erasures if not erasure.is_in(parent)]
     unrevoked = (version for version in state.versions if version.status.phase is not Phase.REVOKED)

@@ -17,6 +17,7 @@ from aggregator.resources.policy import MergePolicy, MethodChoice
 from aggregator.resources.update import UpdateStatus
 from aggregator.resources.vector import DataVector
 from aggregator.resources.version import ModelVersion, Phase, newest_passed, newest_served
+from aggregator.store.lineage import ErasedResults
 from aggregator.store.restore_hold import RestoreHold
 from aggregator.store.scheduled_withdrawals import ScheduledWithdrawal
 from aggregator.store.updates import AgentStatus
@@ -40,6 +41,7 @@ class PolicyState:
         preceding_versions: The Pending versions of the policies whose names sort before this one's.
         withdrawn_hospitals: The hospitals that have withdrawn, and have no vector with consent for any base model.
         erasures: Those of any policy that are not carried out yet.
+        erased_results: What the erasures that are due have withdrawn.
         replay_grace_until: After a long outage, hospitals have until then to repeat their withdrawals.
         reports: The reports of finished jobs.
         evaluators: The hospitals that have evaluated each Ready version.
@@ -62,6 +64,7 @@ class PolicyState:
     agents: Mapping[str, AgentStatus] = field(default_factory=dict)
     withdrawn_hospitals: frozenset[str] = frozenset()
     erasures: tuple[ScheduledWithdrawal, ...] = ()
+    erased_results: frozenset[ErasedResults] = frozenset()
     hold: RestoreHold = field(default_factory=RestoreHold)
     replay_grace_until: datetime = UNIX_EPOCH
     reports: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
@@ -206,8 +209,13 @@ class PolicyState:
         spec = vector.spec
         return any(erasure.lists(spec.hospital, spec.base_model_ref, spec.artifact.digest) for erasure in self.erasures)
 
+    def is_erased(self, version: ModelVersion) -> bool:
+        """Whether an erasure revokes a version of this name, now or later, for a contributor's evaluation results."""
+        results = self.erased_results.union(*(erasure.erased_results for erasure in self.erasures))
+        return any((hospital, version.name) in results for hospital in version.hospitals)
+
     def erasure_deadline(self, version: ModelVersion | None) -> datetime | None:
-        """Return when an erasure revokes a version at the latest; None if it holds no listed vector."""
+        """Return when an erasure revokes a version at the latest; None if it holds no listed upload."""
         return min((erasure.deadline for erasure in self.erasures if version and erasure.is_in(version)), default=None)
 
     @cached_property

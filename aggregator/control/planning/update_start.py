@@ -89,7 +89,7 @@ def _reason_to_restart(state: PolicyState, update: UpdateStatus) -> UpdateReason
 
 
 def _has_urgent_erasure(state: PolicyState, version: ModelVersion) -> bool:
-    """Whether a running update's merge holds listed vectors, and no earlier deadline depends on that update.
+    """Whether a running update's merge holds listed uploads, and no earlier deadline depends on that update.
 
     Without that exception, a series of erasures would let no update finish.
     """

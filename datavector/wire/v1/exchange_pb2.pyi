@@ -199,7 +199,7 @@ class UploadReply(_message.Message):
     def __init__(self, vector: _Optional[str] = ...) -> None: ...
 
 class WithdrawRequest(_message.Message):
-    __slots__ = ("base_digest", "reason", "sent", "only_sent", "preview", "results", "base_digests", "erasures", "withdrawals", "rejoins")
+    __slots__ = ("base_digest", "reason", "sent", "only_sent", "preview", "results", "base_digests", "erasures", "sends_replacement", "withdrawals", "rejoins")
     BASE_DIGEST_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
     SENT_FIELD_NUMBER: _ClassVar[int]
@@ -208,6 +208,7 @@ class WithdrawRequest(_message.Message):
     RESULTS_FIELD_NUMBER: _ClassVar[int]
     BASE_DIGESTS_FIELD_NUMBER: _ClassVar[int]
     ERASURES_FIELD_NUMBER: _ClassVar[int]
+    SENDS_REPLACEMENT_FIELD_NUMBER: _ClassVar[int]
     WITHDRAWALS_FIELD_NUMBER: _ClassVar[int]
     REJOINS_FIELD_NUMBER: _ClassVar[int]
     base_digest: str
@@ -218,9 +219,10 @@ class WithdrawRequest(_message.Message):
     results: _containers.RepeatedScalarFieldContainer[str]
     base_digests: _containers.RepeatedScalarFieldContainer[str]
     erasures: _containers.RepeatedCompositeFieldContainer[Erasure]
+    sends_replacement: bool
     withdrawals: _containers.RepeatedCompositeFieldContainer[WithdrawalName]
     rejoins: _containers.RepeatedCompositeFieldContainer[WithdrawalName]
-    def __init__(self, base_digest: _Optional[str] = ..., reason: _Optional[str] = ..., sent: _Optional[_Iterable[_Union[SentVector, _Mapping]]] = ..., only_sent: _Optional[bool] = ..., preview: _Optional[bool] = ..., results: _Optional[_Iterable[str]] = ..., base_digests: _Optional[_Iterable[str]] = ..., erasures: _Optional[_Iterable[_Union[Erasure, _Mapping]]] = ..., withdrawals: _Optional[_Iterable[_Union[WithdrawalName, _Mapping]]] = ..., rejoins: _Optional[_Iterable[_Union[WithdrawalName, _Mapping]]] = ...) -> None: ...
+    def __init__(self, base_digest: _Optional[str] = ..., reason: _Optional[str] = ..., sent: _Optional[_Iterable[_Union[SentVector, _Mapping]]] = ..., only_sent: _Optional[bool] = ..., preview: _Optional[bool] = ..., results: _Optional[_Iterable[str]] = ..., base_digests: _Optional[_Iterable[str]] = ..., erasures: _Optional[_Iterable[_Union[Erasure, _Mapping]]] = ..., sends_replacement: _Optional[bool] = ..., withdrawals: _Optional[_Iterable[_Union[WithdrawalName, _Mapping]]] = ..., rejoins: _Optional[_Iterable[_Union[WithdrawalName, _Mapping]]] = ...) -> None: ...
 
 class WithdrawalName(_message.Message):
     __slots__ = ("name", "base_digest")
@@ -285,22 +287,28 @@ class SentVector(_message.Message):
     def __init__(self, base_digest: _Optional[str] = ..., sha256: _Optional[str] = ...) -> None: ...
 
 class WithdrawReply(_message.Message):
-    __slots__ = ("vectors", "revoked_versions", "results", "lost_models", "lose_thresholds", "account", "withdrawn")
+    __slots__ = ("vectors", "revoked_versions", "results", "lost_models", "outlook", "account", "withdrawn")
     VECTORS_FIELD_NUMBER: _ClassVar[int]
     REVOKED_VERSIONS_FIELD_NUMBER: _ClassVar[int]
     RESULTS_FIELD_NUMBER: _ClassVar[int]
     LOST_MODELS_FIELD_NUMBER: _ClassVar[int]
-    LOSE_THRESHOLDS_FIELD_NUMBER: _ClassVar[int]
+    OUTLOOK_FIELD_NUMBER: _ClassVar[int]
     ACCOUNT_FIELD_NUMBER: _ClassVar[int]
     WITHDRAWN_FIELD_NUMBER: _ClassVar[int]
     vectors: _containers.RepeatedScalarFieldContainer[str]
     revoked_versions: _containers.RepeatedScalarFieldContainer[str]
     results: _containers.RepeatedScalarFieldContainer[str]
     lost_models: _containers.RepeatedCompositeFieldContainer[LostModel]
-    lose_thresholds: _containers.RepeatedScalarFieldContainer[str]
+    outlook: Outlook
     account: Account
     withdrawn: _containers.RepeatedCompositeFieldContainer[SentVector]
-    def __init__(self, vectors: _Optional[_Iterable[str]] = ..., revoked_versions: _Optional[_Iterable[str]] = ..., results: _Optional[_Iterable[str]] = ..., lost_models: _Optional[_Iterable[_Union[LostModel, _Mapping]]] = ..., lose_thresholds: _Optional[_Iterable[str]] = ..., account: _Optional[_Union[Account, _Mapping]] = ..., withdrawn: _Optional[_Iterable[_Union[SentVector, _Mapping]]] = ...) -> None: ...
+    def __init__(self, vectors: _Optional[_Iterable[str]] = ..., revoked_versions: _Optional[_Iterable[str]] = ..., results: _Optional[_Iterable[str]] = ..., lost_models: _Optional[_Iterable[_Union[LostModel, _Mapping]]] = ..., outlook: _Optional[_Union[Outlook, _Mapping]] = ..., account: _Optional[_Union[Account, _Mapping]] = ..., withdrawn: _Optional[_Iterable[_Union[SentVector, _Mapping]]] = ...) -> None: ...
+
+class Outlook(_message.Message):
+    __slots__ = ("obstacles",)
+    OBSTACLES_FIELD_NUMBER: _ClassVar[int]
+    obstacles: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, obstacles: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class LostModel(_message.Message):
     __slots__ = ("policy", "cohort_size", "lacks_top_ups")

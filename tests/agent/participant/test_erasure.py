@@ -4,7 +4,7 @@ import errno
 import json
 import shutil
 import signal
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from unittest.mock import Mock
@@ -46,11 +46,11 @@ from datavector.errors import (
     Unreachable,
     UsageError,
 )
-from datavector.release.lineage import released_thresholds
 from datavector.utils.disk_reserve import RESERVE_FILE
 from datavector.utils.fs import claim_folder
 from datavector.wire.poll_reply import RetrainingRequest
 from datavector.wire.v1.exchange_pb2 import Network
+from tests.agent.participant.conftest import skip_retraining
 from tests.agent.participant.test_patient_show import add_patient, back_up, restore
 
 DAY = timedelta(days=1)
@@ -230,25 +230,46 @@ def test_erasure_needs_neither_the_rows_nor_the_mount(members, receiver, trainin
     assert answer(north, patient).erasures[0].is_complete
 
 
-def test_patient_who_was_only_tested_costs_only_the_results(members, receiver, trainings):
-    north, south = members
-    version = served(receiver).name
+def test_tested_patients_results_stay_until_a_successor_is_served(members, receiver):
+    north, _ = members
+    old = served(receiver).name
     patient = pick(north, "test")
-    before = stored_digests(receiver)
-    consequences = erase(north, patient)
-    assert "withdraws, now: the evaluation results of 1 version\nThat revokes: no model" in consequences
-    had_thresholds = bool(released_thresholds(receiver.store.release(version)))
-    for _ in range(3):
-        receiver.reconcile()
-        north.run(1)
-        south.run(1)
-    assert ("loses thresholds" in consequences) == (
-        had_thresholds and not released_thresholds(receiver.store.release(version))
-    )
-    assert (served(receiver).name, stored_digests(receiver)) == (version, before)
-    assert receiver.store.evaluators(version) == {"south"}
-    assert len(north.agent.state.ledger.vectors()) == 1
-    assert answer(north, patient).erasures[0].is_complete
+    assert f"of 1 version\nThat revokes: {old}\nThe consortium builds a new model" in erase(north, patient)
+    for _ in range(6):
+        assert served(receiver).name != old or "north" in receiver.store.evaluators(old)
+        for hospital in members:
+            hospital.run(1)
+            receiver.reconcile()
+    (record,) = answer(north, patient).erasures
+    assert (record.is_complete, record.revoked) == (True, [old])
+    assert receiver.store.evaluators(served(receiver).name) == {"north", "south"}
+    assert north.agent.state.ledger.vectors(withdrawn=True) == []
+
+
+@pytest.mark.parametrize("use", ["training", "test"])
+@pytest.mark.parametrize("obstacle", ["no top-ups", "approval", "suspended", "no evaluations", "no aggregator"])
+def test_confirmation_promises_no_model_that_may_not_come(members, receiver, use, obstacle):
+    north, south = members
+    order = Order([pick(north, use)], 28 * DAY)
+
+    def is_promised() -> bool:
+        shown = []
+        erase_patients(north.agent.settings, order, lambda text: bool(shown.append(text)))
+        return "consortium builds a new model" in shown[0]
+
+    assert is_promised()
+    settings = south.agent.settings
+    if obstacle == "no top-ups":
+        south.configure(training=settings.training.model_copy(update={"retrain": False}))
+    elif obstacle == "no evaluations":
+        south.configure(evaluation=settings.evaluation.model_copy(update={"enabled": False}))
+        skip_retraining(receiver, gate={"demands": [{"label": "nevus", "measure": "auroc", "least": 0.5}]})
+    elif obstacle != "no aggregator":
+        skip_retraining(receiver, **{"gate": {}} if obstacle == "approval" else {"suspend": True})
+    south.run(1)
+    receiver.reconcile()
+    with outage() if obstacle == "no aggregator" else nullcontext():
+        assert not is_promised()
 
 
 def test_only_the_vectors_with_the_patient_are_listed(alone):
@@ -689,8 +710,11 @@ def test_hospital_that_only_evaluates_withdraws_its_results(evaluator, receiver)
     west = evaluator
     ledger = west.agent.state.ledger
     patient = pick(west, "test")
-    erase(west, patient)
+    version = served(receiver).name
+    assert "withdraws, now: the evaluation results of 1 version\nThat revokes: no model" in erase(west, patient)
+    assert requests(west)[0].confirmed
     receiver.reconcile()
+    assert (served(receiver).name, receiver.store.evaluators(version)) == (version, {"north", "south"})
     west.run(2)
     assert (ledger.active_results(), ledger.active_withdrawal("")) == ([], None)
     assert answer(west, patient).erasures[0].is_complete

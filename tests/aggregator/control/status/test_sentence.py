@@ -132,6 +132,6 @@ def test_details_are_in_conditions():
     assert messages["UploadsUsed"].startswith("c-3 is quarantined: it is outsized; accept it with")
     assert messages["AgentsWorking"] == "trying again after a failure: b (disk)"
     assert messages["ErasuresDone"].startswith(
-        "an erasure of a waits for a model without its old vectors to be served, until"
+        "an erasure of a waits for a model without its old uploads to be served, until"
     )
     assert planner.status.erasure_deadline == planner.state.erasures[0].deadline
