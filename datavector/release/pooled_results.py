@@ -2,6 +2,9 @@
 
 The keys are a released format, which `datavector.release.schema` describes.
 
+Only the hospitals that contributed to a model choose its thresholds and calibration; all hospitals are measured at
+them. Once a model is finished, each class that has thresholds keeps them, whichever results come or go.
+
 *Capping* scales a large hospital's counts down, so that it cannot outweigh all others (see `capped_total`).
 """
 
@@ -30,9 +33,12 @@ from datavector.evaluation.patient_counts import (
 )
 from datavector.evaluation.roc import (
     BIN_CENTRES,
+    MIN_PATIENTS,
     Estimate,
+    Point,
     ScoreHistograms,
     StratifiedScores,
+    at_threshold,
     auroc,
     auroc_prediction_interval,
     count_at_or_above,
@@ -85,12 +91,17 @@ def evaluate_reference_set(counts: EvaluationResults | None) -> Evaluation:
 
 
 def add_hospital_results(
-    evaluation: Evaluation, evaluations: Mapping[str, PatientEvaluation], members: frozenset[str]
+    evaluation: Evaluation,
+    evaluations: Mapping[str, PatientEvaluation],
+    members: frozenset[str],
+    *,
+    is_finished: bool = False,
 ) -> Evaluation:
     """Return the evaluation with these hospitals' results, which replace all earlier hospital results.
 
     Args:
         members: the hospitals that contributed to the model. Results of any other hospital are external validation.
+        is_finished: keep the thresholds that `evaluation` has.
     """
     results = [hospital_results.counts for hospital_results in evaluations.values()]
     classes = results[0].classes
@@ -101,11 +112,13 @@ def add_hospital_results(
     )
     reference = evaluation["site"]
     details = _pooled_results(results, pooled_scores)
-    _choose_thresholds(details["byClass"], plausible(results))
+    _choose_thresholds(
+        details["byClass"], plausible(evaluations[name].counts for name in evaluations if name in members)
+    )
     # The first hospital results overwrite "byClass", so save the reference set's thresholds ("points") from there.
     if reference and "points" not in reference:
         by_class = () if evaluation["hospitals"] else evaluation.get("byClass", ())  # the oldest releases lack the key
-        reference = {**reference, "points": [result["points"] for result in by_class]}
+        reference = {**reference, "points": [{} if "pointsOf" in result else result["points"] for result in by_class]}
     for class_results, reference_points in zip(
         details["byClass"], reference["points"] if reference else (), strict=False
     ):
@@ -113,6 +126,9 @@ def add_hospital_results(
         if reference_points and not class_results["points"]:
             class_results["points"] = reference_points
             class_results["pointsOf"] = "site"
+    if is_finished:
+        keep_thresholds(details, evaluation)
+    _measure_thresholds(details["byClass"], pool_scores(plausible(results)), classes)
     points = [result["points"] for result in details["byClass"]]
     hospitals = {
         name: _hospital_metrics(hospital_results, points, external=name not in members)
@@ -320,14 +336,45 @@ def _choose_thresholds(by_class: Sequence[ClassResults], results: Sequence[Evalu
     for class_results, index in zip(by_class, outputs, strict=True):
         hospitals = [result.scores[index] for result in results if result.scores is not None]
         class_results["calibration"] = _calibration(hospitals)
-        class_results["points"] = {
-            name: {
-                "threshold": float(f"{point.threshold:.6g}"),
-                "sensitivity": [round(number, 4) for number in point.sensitivity],
-                "specificity": [round(number, 4) for number in point.specificity],
+        class_results["points"] = {name: _to_json(point) for name, point in operating_points(*pooled[index]).items()}
+
+
+def keep_thresholds(results: PooledResults, previous: Evaluation) -> None:
+    """Give each class the thresholds and calibration of the previous evaluation, if that has any thresholds for it."""
+    previous_classes = previous.get("byClass", ())  # the oldest releases lack the key
+    if not any(earlier["points"] for earlier in previous_classes):
+        return
+    no_scores = np.zeros((2, len(BIN_CENTRES)), dtype=np.int64)
+    by_class = results.get("byClass") or [_class_results(no_scores, [no_scores], 0, None) for _ in previous_classes]
+    origin = "earlier" if previous["hospitals"] else "site"
+    for class_results, earlier in zip(by_class, previous_classes, strict=True):
+        if earlier["points"]:
+            class_results["points"] = earlier["points"]
+            class_results["pointsOf"] = earlier.get("pointsOf", origin)
+            class_results["calibration"] = earlier.get("calibration")
+    results["byClass"] = by_class
+
+
+def _measure_thresholds(by_class: Sequence[ClassResults], pooled: ScoreHistograms | None, classes: Classes) -> None:
+    """Measure the rates at the thresholds that hospitals have chosen, for each class that has enough patients."""
+    if pooled is None:
+        return
+    for class_results, scores in zip(by_class, pooled[classes.output_slice], strict=True):
+        if class_results.get("pointsOf") != "site" and scores.sum(axis=1).min() >= MIN_PATIENTS:
+            points = class_results["points"].items()
+            class_results["points"] = {
+                name: _to_json(at_threshold(*scores, point["threshold"])) | {"threshold": point["threshold"]}
+                for name, point in points
             }
-            for name, point in operating_points(*pooled[index]).items()
-        }
+            class_results.pop("pointsOf", None)
+
+
+def _to_json(point: Point) -> OperatingPoint:
+    return {
+        "threshold": float(f"{point.threshold:.6g}"),
+        "sensitivity": [round(number, 4) for number in point.sensitivity],
+        "specificity": [round(number, 4) for number in point.specificity],
+    }
 
 
 def _subgroup_results(groups: Sequence[Mapping[Subgroup, ScoreHistograms]], classes: Classes) -> list[SubgroupResults]:

@@ -60,7 +60,9 @@ class ClassResults(TypedDict):
     expected: float  # expected positives: the sum of all scores. Equals `patients` if calibrated on average
     calibration: NotRequired[PlattScaling | None]
     points: dict[str, OperatingPoint]
-    pointsOf: NotRequired[str]  # "site" if hospitals have too few patients, so `points` are from the reference set
+    # Present if the rates in `points` are not those of these patients: "site" if the reference set has chosen the
+    # thresholds, and "earlier" if the results that have chosen them are gone.
+    pointsOf: NotRequired[str]
 
 
 class ThresholdCounts(TypedDict):
@@ -159,7 +161,7 @@ class PooledResults(TypedDict):
 
 
 class Evaluation(PooledResults):
-    """The evaluation results, which are rewritten whenever a hospital has evaluated the model."""
+    """The evaluation results, which change whenever a hospital has evaluated the model."""
 
     site: ReferenceMetrics | None
     hospitals: dict[str, HospitalMetrics]
@@ -262,7 +264,7 @@ class ReleaseInfo(Lineage):
     classes: list[str]  # in the order of the outputs
     input: dict[str, Any]  # the input specification; see `datavector.artifacts.base_model`
     opset: int
-    interim: NotRequired[bool]  # the update that built the model is still running; rewritten when it ends
+    interim: NotRequired[bool]  # the update that built the model is still running, so the thresholds may change
     personalised: NotRequired[Personalisation]
     oddsFactors: NotRequired[dict[str, float]]  # by class, what a personalised graph multiplies its odds by
     multilabel: NotRequired[bool]

@@ -70,7 +70,7 @@ def test_pages_count_the_decisions_of_predict(tiny_release, tmp_path, labels, ca
         hospitals[name] = PatientEvaluation(counts, patient_ids=PatientIds.ALL)
     description = read_description(release) | {"hasOodDetector": True, "about": {"critical": labels[-1].upper()}}
     (release / "release.json").write_text(json.dumps(with_released_keys(description)))
-    update_evaluation(release, hospitals, frozenset())
+    update_evaluation(release, hospitals, frozenset(hospitals))
     after = evaluate(release, settings, **options)
     assert after.decision_summary()[0] == "warn", "the labels are unrelated to the images"
 

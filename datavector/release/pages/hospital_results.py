@@ -113,7 +113,7 @@ def find_false_positive_outlier(
     pooled = dict(by_class)
     outliers = []
     for label, rows in tables:
-        if pooled[label].get("pointsOf"):  # the thresholds and their rates are from the aggregator's own images
+        if pooled[label].get("pointsOf"):  # the rates are those of other patients
             continue
         for hospital, results in rows:
             negatives = results["others"]

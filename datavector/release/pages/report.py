@@ -128,6 +128,7 @@ def report_page(release: ReleaseInfo) -> str:
         without_thresholds=[label for label, results in by_class if not results["points"] or results.get("pointsOf")],
         contradicting=[name for name, metrics in evaluated.items() if metrics.get("contradicted")],
         left_out_of={label: left_out_of_thresholds(evaluated, index) for index, label in enumerate(classes)},
+        points_of={"site": ", on the aggregator's reference set", "earlier": ", on earlier results"},
         at_hospitals=at_hospitals,
         outlier=find_false_positive_outlier(class_rows, at_hospitals),
         curves=plots(classes, evaluation.get("scores", []), {outcome.label for outcome in listed_outcomes}),

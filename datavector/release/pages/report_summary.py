@@ -149,7 +149,7 @@ def _describe_others(release: ReleaseInfo, counts: ClassDecisions) -> str:
         text += f" {describe_averaging(unit(release))}"
     if results_by_class(release)[counts.label].get("pointsOf"):
         return text
-    return f"{text} The thresholds were chosen on these {noun}s, so expect more errors on others."
+    return f"{text} These include the {noun}s on which the thresholds were chosen, so expect more errors on others."
 
 
 def _explain_top_class(release: ReleaseInfo, label: str) -> str:

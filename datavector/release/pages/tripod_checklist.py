@@ -115,7 +115,7 @@ def _items(release: ReleaseInfo) -> Iterator[tuple[str, str, str]]:
         "Measures",
         f"{AurocKind.of(release).value} (DeLong, with half a patient added on each side), "
         "sensitivity and specificity (Wilson), "
-        f"by {noun}, with 95 % confidence intervals. Thresholds were chosen on the same {noun}s. "
+        f"by {noun}, with 95 % confidence intervals. These include the {noun}s on which thresholds were chosen. "
         "DataVector resizes image files as in this evaluation. The ONNX graph resizes tensors itself, "
         "so their scores can differ slightly",
     )

@@ -66,7 +66,7 @@ def pool_thresholds(tests: Mapping[str, HeldOut]) -> dict[str, dict[str, float]]
         )
         for name, test in tests.items()
     }
-    evaluation = add_hospital_results(evaluate_reference_set(None), results, frozenset())
+    evaluation = add_hospital_results(evaluate_reference_set(None), results, frozenset(results))
     labels = next(iter(tests.values())).classes.output_names
     return {
         label: {name: point["threshold"] for name, point in class_results["points"].items()}

@@ -80,7 +80,7 @@ class Hospital:
         )
         self.release_logits = self._run(network)
         results = PatientEvaluation(evaluate_logits(self.test.labels, self.release_logits))
-        update_evaluation(self.release, {"north": results}, frozenset())
+        update_evaluation(self.release, {"north": results}, frozenset({"north"}))
         write_tensors(folder / "own", layout, map(perturb(network, base).get, layout.by_name))
         self.own_model = OwnModel(folder / "own", "0" * 64, [9, 9, 9, 0])
         self.own_logits = self._run(network)

@@ -180,7 +180,8 @@ def test_weak_finding_costs_only_its_own_thresholds(release: Path, tmp_path: Pat
     folder = shutil.copytree(release, tmp_path / "release")
 
     def thresholds_from(**hospitals: PatientEvaluation) -> dict[str, dict[str, float]]:
-        update_evaluation(folder, hospitals, frozenset())
+        update_reports(folder, is_interim=True)
+        update_evaluation(folder, hospitals, frozenset(hospitals))
         return thresholds(read_description(folder))
 
     good, weak = FINDINGS

@@ -92,7 +92,7 @@ def test_reference_set_thresholds_are_kept_until_hospitals_have_enough_patients(
     assert [metrics["points"] for metrics in first["byClass"]] == thresholds
     assert {metrics["pointsOf"] for metrics in first["byClass"]} == {"site"}
     results = {"north": hospital_result(dict.fromkeys(range(CLASSES), 6)), "south": hospital_result({0: 30, 1: 30}, 1)}
-    second = add_hospital_results(first, results, frozenset())
+    second = add_hospital_results(first, results, frozenset(results))
     assert ["pointsOf" in metrics for metrics in second["byClass"]] == [False, False, True, True]
     assert second["byClass"][2]["points"] == thresholds[2]
 
@@ -114,9 +114,8 @@ def test_hospital_results_can_be_added_to_old_release_without_per_class_metrics(
         for name, value in evaluate_reference_set(evaluate_logits(labels, logits)).items()
         if name != "byClass"
     }
-    assert add_hospital_results(old_evaluation, {"north": hospital_result({0: 40, 1: 20})}, frozenset())["byClass"][0][
-        "points"
-    ]
+    results = {"north": hospital_result({0: 40, 1: 20})}
+    assert add_hospital_results(old_evaluation, results, frozenset(results), is_finished=True)["byClass"][0]["points"]
 
 
 def test_large_hospital_has_half_the_weight_in_the_auroc_within_hospitals():

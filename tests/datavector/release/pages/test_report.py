@@ -500,7 +500,7 @@ def test_report_shows_calibration_error_and_expected_patient_counts(evaluated):
     assert "Expected calibration error: 13.9 %" in text
     assert "57.1 % 80 % (58 to 92) 16 of 20" in text
     assert "groups of 20 or more" in text
-    assert "nevus 20 26 not confirmed : fewer than 3 hospitals have enough patients with it and without it 1.89" in text
+    assert "nevus 20 26 not confirmed : fewer than 3 hospitals have enough patients with it and without it 1.70" in text
 
 
 def test_report_states_calibration_status_and_reason_per_class(clinics):
