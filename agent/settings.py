@@ -99,6 +99,11 @@ class Data(Section):
         description="The workbook's sheets that are irrelevant, such as [Archive]. They are not read, even if they "
         "list images or consent.",
     )
+    join_similar_ids: bool = Field(
+        default=True,
+        description="Take IDs such as 7 and 007, or 12_L and 12_R, for one patient. false: only equal IDs are one, "
+        "also for objections.",
+    )
     uncertain: CellMeaning = Field(
         default="",
         description="Meaning of -1 in a finding's column: unknown, yes or no. Required if the manifest contains -1.",
@@ -160,6 +165,7 @@ class Data(Section):
             encoding=self.encoding,
             ignore_columns=self.ignore_columns,
             ignore_sheets=self.ignore_sheets,
+            joins_ids=self.join_similar_ids,
         )
 
 

@@ -14,7 +14,7 @@ from datavector.errors import DataError
 from datavector.labels import Classes
 from datavector.utils.console import format_count, format_list
 
-ROW_SETTINGS = ("consent", "select", "columns", "labels", "ignore_columns", "ignore_sheets")
+ROW_SETTINGS = ("consent", "select", "columns", "labels", "ignore_columns", "ignore_sheets", "join_similar_ids")
 
 
 def describe_changed_settings(settings: AgentSettings, classes: Classes) -> str:

@@ -477,7 +477,7 @@ def _large_classes(images: ImageDataset, min_patients: int) -> tuple[str, ...]:
     patients = defaultdict[str, set[object]](set)
     for record in images:
         for label in record.labels:
-            patients[label].add(record.group or record)
+            patients[label].add(record.patient)
     return tuple(label for label in patients if len(patients[label]) >= min_patients)
 
 

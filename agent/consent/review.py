@@ -33,13 +33,11 @@ from datavector.data import (
     MANIFEST_FILE,
     ImageDataset,
     ImageRecord,
-    ImageRef,
     SkipNote,
     WarningNote,
     is_image_folder,
 )
 from datavector.data.image_identity import MAX_EXPORTS, DigestFiles, KnownFiles, short_digest
-from datavector.data.index.copies import CopyWarning
 from datavector.data.linked_patients import without_leaks
 from datavector.errors import DataError
 from datavector.labels import Classes
@@ -119,11 +117,6 @@ class Review:
     def erased(self) -> list[ImageRecord]:
         admitted = {*self.current.records}
         return [record for record in self.listed if record not in admitted]
-
-    @property
-    def copies(self) -> Set[ImageRef]:
-        """The images that are excluded only because they are duplicates of an objecting patient's image."""
-        return {image for note in self.current.notes if isinstance(note, CopyWarning) for image in note.images}
 
     @property
     def overlapping(self) -> list[Sample]:

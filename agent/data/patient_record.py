@@ -28,7 +28,9 @@ from agent.state_folder import StateFolder
 from agent.transport.disclosure_ledger import timestamp
 from datavector.data import ImageDataset, ImageRecord
 from datavector.data.image_identity import MAX_EXPORTS
-from datavector.data.index.patient_lookup import find_spelling_keys
+from datavector.data.index.dicom_headers import read_headers
+from datavector.data.index.patient_ids import HASHED_ID
+from datavector.data.patient_identity import id_keys
 from datavector.errors import DataVectorError
 from datavector.release.personalised import release_of
 from datavector.utils.console import format_count
@@ -235,7 +237,10 @@ class PatientRecord(BaseModel):
             images = zip(record.ids, record.image_refs, strict=True)
             person.images |= {self.digest(image.pixels): image_ref for image, image_ref in images if image.pixels}
         named = [person for person in by_name.values() if person.id]
-        new_keys = find_spelling_keys(person.records[0] for person in named if person.id not in self.patients)
+        files = {person.records[0].group: person.records[0].path for person in named if person.id not in self.patients}
+        new_keys = {name: {*id_keys(name)} for name in files}
+        for header in read_headers(files[name] for name in files if HASHED_ID.fullmatch(name)).values():
+            new_keys.get(header.patient, set()).update(header.patient_keys)
         for person in named:
             keys = new_keys.get(person.records[0].group)
             person.spellings = self.patients[person.id].spellings if keys is None else sorted(map(self.digest, keys))

@@ -29,8 +29,8 @@ def all_for_testing(images: ImageDataset) -> ImageDataset:
 
 def is_test_split_independent(records: Sequence[ImageRecord]) -> bool:
     """Whether no patient is in both the test split and another."""
-    training_patients = {record.group for record in records if record.group and record.split != "test"}
-    return not any(record.split == "test" and record.group in training_patients for record in records)
+    training_patients = {record.patient_id for record in records if record.patient_id and record.split != "test"}
+    return not any(record.split == "test" and record.patient_id in training_patients for record in records)
 
 
 def digest_held_out(records: Sequence[ImageRecord]) -> str:

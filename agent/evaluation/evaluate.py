@@ -207,7 +207,7 @@ def find_contradiction(release: Path, images: DecodedImages, *, use_gpu: bool) -
         return ""
     model = Model.open(release, None, use_gpu=use_gpu)
     logits, is_ood, _ = run_release(model, images)
-    patients = [record.group for record in images.records]
+    patients = [record.patient_id for record in images.records]
     untrained = np.zeros(len(model.classes), dtype=bool)
     test = HeldOut(model.classes, images.labels.numpy(), patients, logits, None, untrained, release_abstains=is_ood)
     return test.contradiction

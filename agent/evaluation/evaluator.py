@@ -251,7 +251,7 @@ class ReleaseEvaluator:
             is_ood: per image or case, whether the release abstains; None if it has no OOD detector.
         """
         labels = images.labels.numpy()
-        patients = [record.group for record in images.records]
+        patients = [record.patient_id for record in images.records]
         min_patients = self.settings.min_class_size
         noise = score_noise(self.state, images)
         results = evaluate_logits(labels, logits, patients, min_patients=min_patients, is_ood=is_ood, noise=noise)
@@ -273,7 +273,7 @@ class ReleaseEvaluator:
             untouched=self._is_test_set_independent,
             flow=self._patient_flow(count_patients(reported_labels, patients)),
             people=count_patients(evaluated_labels, patients),
-            patient_ids=PatientIds.from_ids(record.group for record in self.records),
+            patient_ids=PatientIds.from_ids(record.patient_id for record in self.records),
         )
 
     @property
@@ -292,7 +292,7 @@ class ReleaseEvaluator:
 
         def count(records: Sequence[ImageRecord]) -> int:
             encoded = encode_labels([record.labels for record in records], self.base.classes)
-            return count_patients(encoded, [record.group for record in records])
+            return count_patients(encoded, [record.patient_id for record in records])
 
         min_patients = self.settings.min_class_size
         training_count = count([record for record in self.records if record.split != self.held_out])

@@ -160,7 +160,7 @@ class Comparison:
     @property
     def patients(self) -> list[str]:
         """The patient ID of each image; "" if unknown."""
-        return [record.group for record in self.images.records]
+        return [record.patient_id for record in self.images.records]
 
     @property
     def noun(self) -> str:

@@ -25,7 +25,8 @@ from agent.state_folder import StateFolder
 from agent.uploads import list_uploads
 from datavector.data import ImageRecord
 from datavector.data.image_identity import ANY_INPUT, KnownFiles
-from datavector.data.index.patient_lookup import NO_FILE, indexed_forms, spelling_keys
+from datavector.data.index.rows import NO_FILE
+from datavector.data.patient_identity import id_keys, indexed_forms
 from datavector.release.personalised import is_personalised
 from datavector.utils.paths import exists, glob
 
@@ -160,7 +161,7 @@ class PatientLookup:
         record = self.record
         digests = self.digests(patient)
         exclusions = self.exclusions(patient)
-        similar = {digest for key in spelling_keys(patient) for digest in self._spellings.get(record.digest(key), ())}
+        similar = {digest for key in id_keys(patient) for digest in self._spellings.get(record.digest(key), ())}
         pixels = self.find_pixels(digests).union(*(exclusion.images for exclusion in exclusions))
         finding = self.find(digests, pixels)
         others = [self.find({digest}, self.find_pixels({digest})) for digest in sorted(similar - digests)]

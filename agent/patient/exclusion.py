@@ -13,10 +13,9 @@ from dataclasses import dataclass, field
 import numpy as np
 from pydantic import BaseModel
 
-from datavector.data import ImageDataset, ImageRecord, ImageRef
+from datavector.data import ImageDataset, ImageRecord, ImageRef, Reason
 from datavector.data.decode import read_images
 from datavector.data.image_identity import ANY_INPUT, MAX_EXPORTS, KnownFiles
-from datavector.data.index.copies import CopyWarning
 from datavector.errors import UnreadableData
 
 
@@ -104,5 +103,5 @@ class Export:
 
 def identify_copies(images: ImageDataset) -> list[ImageRecord]:
     """Return the copies that objections have taken out of `images`. They may show an erased patient's other ID."""
-    copies = [record for note in images.notes if isinstance(note, CopyWarning) for record in note.records]
+    copies = [row.record for row in images.rows if row.reason is Reason.COPY and row.has_image]
     return KnownFiles().identify(copies, ANY_INPUT) if copies else []

@@ -14,8 +14,8 @@ from agent.runtime import last_policy
 from agent.settings import AgentSettings
 from agent.state_folder import StateFolder
 from datavector.artifacts.base_model import BaseModelFolder
-from datavector.data import ImageDataset, ImageRecord
-from datavector.data.index.patient_lookup import find_other_unit, find_spelling_keys, list_left_out
+from datavector.data import ImageDataset, ImageRecord, Reason
+from datavector.data.index.rows import NO_FILE
 from datavector.errors import DataVectorError, NotReady
 from datavector.utils.paths import is_dir
 
@@ -70,16 +70,20 @@ class Listing:
     def _with_data(self, settings: AgentSettings, roster: Roster, base: BaseModelFolder) -> Listing:
         data = settings.require_data()
         review = review_images(StateFolder(settings.state), roster, data, base, read_only=True)
-        options = data.manifest_options(base.classes)
-        with review.files.serving_headers():
-            used = {path for record in review.listed for path, _ in record.image_refs}
-            left_out = list_left_out(data.path, options, used, {path for path, _ in review.copies})
-            spellings = find_spelling_keys(record for record, _ in left_out if record.group)
-            unit = find_other_unit(data.path, options, review.listed)
+        rows, unit = review.current.rows, review.current.id_unit
+        used = {row.record.path for row in rows if row.reason is None}
+        left_out = {
+            (row.record.path, row.record.group): row
+            for row in rows
+            if row.reason
+            and row.record.path not in used
+            and not (row.reason is Reason.NO_IMAGE and row.file == NO_FILE)
+        }.values()
+        spellings = {row.record.group: row.keys for row in left_out if row.record.group}
         images = [
             *_describe_admitted(review),
             *(ListedImage(record, False, "left out: the patient is erased") for record in review.erased),
-            *(ListedImage(record, False, f"left out: {reason}") for record, reason in left_out),
+            *(ListedImage(row.record, False, f"left out: {row.explanation}") for row in left_out),
         ]
         doubts = [f"the IDs stand for {unit}, and a patient may have several"] if unit else []
         return Listing(

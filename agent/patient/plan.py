@@ -14,7 +14,7 @@ from agent.patient.request import OTHER_PERSON, UNKNOWN_ID, ErasureRequest
 from agent.patient.scheduling import own_bases, unknown_uploads
 from agent.transport.disclosure_ledger import timestamp
 from agent.uploads import Upload
-from datavector.data.index.patient_lookup import spelling_keys
+from datavector.data.patient_identity import id_keys
 from datavector.errors import DataError, UsageError
 from datavector.utils.clock import utc_now
 from datavector.wire.v1.exchange_pb2 import Account
@@ -150,7 +150,7 @@ class Plan:
             if listed := lookup.export.named(named):
                 listed_images = {image for person in listed for image in person.images}
                 images = {image for image in images if image in listed_images or image not in lookup.export.by_image}
-        spellings = {*map(record.digest, spelling_keys(patient))}
+        spellings = {*map(record.digest, id_keys(patient))}
         spellings.update(*(record.patients[digest].spellings for digest in named & record.patients.keys()))
         return Exclusion(
             erasure=self._request.name,

@@ -330,7 +330,7 @@ def disclosable_counts(training: DecodedImages, base: BaseModelFolder, min_patie
     labels = training.labels.numpy()
     class_count = len(base.classes)
     counts = count_labels(labels, class_count)
-    patients = [record.group for record in training.records]
+    patients = [record.patient_id for record in training.records]
     is_reportable = PatientIndex.from_labels(labels, patients).reportable_classes(class_count, min_patients)
     reported = np.where(is_reportable, counts, 0).tolist()
     if base.classes.is_multilabel:
@@ -348,7 +348,7 @@ def without_suppressed_labels(training: DecodedImages, base: BaseModelFolder, mi
     The vector could otherwise reveal those few patients.
     """
     labels = training.labels.numpy()
-    patients = PatientIndex.from_labels(labels, [record.group for record in training.records])
+    patients = PatientIndex.from_labels(labels, [record.patient_id for record in training.records])
     is_large_enough = np.bincount(patients.labels, minlength=len(base.classes)) >= min_patients
     return replace(training, labels=training.labels.new_tensor(keep_classes(labels, is_large_enough)))
 

@@ -60,6 +60,8 @@ data:
   # The workbook's sheets that are irrelevant, such as [Archive]. They are not read, even if they list images or
   # consent.
   ignoreSheets: []
+  # Take IDs such as 7 and 007, or 12_L and 12_R, for one patient. false: only equal IDs are one, also for objections.
+  joinSimilarIds: true
   # Meaning of -1 in a finding's column: unknown, yes or no. Required if the manifest contains -1.
   uncertain: ""
   # Meaning of an empty cell in multi-label data: unknown or no. Required if the manifest has one.

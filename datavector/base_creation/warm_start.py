@@ -82,7 +82,7 @@ def to_reference_set(decoded: DecodedImages) -> ReferenceImages:
     is_held_out = np.array([record.split != "train" for record in decoded.records])
     first_sample_of: dict[str | int, int] = {}  # a sample without a known patient is its own
     patients = np.array(
-        [first_sample_of.setdefault(record.group or index, index) for index, record in enumerate(decoded.records)]
+        [first_sample_of.setdefault(record.patient, index) for index, record in enumerate(decoded.records)]
     )
     images = decoded.images.permute(0, 2, 3, 1).numpy()
     case_sizes = np.array(decoded.case_sizes, dtype=np.int64)

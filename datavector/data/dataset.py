@@ -15,7 +15,8 @@ from datavector.data.checks.class_counts import DataSummary, can_train, summaris
 from datavector.data.decode import read_images
 from datavector.data.index.case_grouping import find_case
 from datavector.data.index.dicom_headers import clear_header_cache
-from datavector.data.index.loader import read_records
+from datavector.data.index.loader import read_index
+from datavector.data.index.rows import IndexRow
 from datavector.data.input_errors import DecodeFailure
 from datavector.data.input_warning import InputWarning, warn_of_unreadable
 from datavector.data.notes import Note
@@ -57,7 +58,7 @@ class ImageDataset:
         notes: messages from `read` about skipped files and about unknown or ignored multi-label findings.
         case_notes: notes on the files that `from_case_files` skipped.
         inspection: what `from_case_files` found in the headers.
-        consent: a line on how `read` has read consent, with the manifest's unused columns.
+        rows, consent, id_units, root: as in the `Index` that `read` has made. They stay the same if `records` change.
     """
 
     records: Sequence[ImageRecord]
@@ -66,7 +67,10 @@ class ImageDataset:
     notes: Sequence[str] = ()
     case_notes: Sequence[Note] = ()
     inspection: StudyInspection = field(default_factory=StudyInspection)
+    rows: Sequence[IndexRow] = field(default=(), repr=False)
     consent: str = ""
+    id_units: Set[str] = frozenset()
+    root: Path | None = None
 
     @classmethod
     def read(cls, source: Path, options: ManifestOptions) -> ImageDataset:
@@ -76,9 +80,8 @@ class ImageDataset:
             DataError: there are no images, or the manifest is ambiguous.
         """
         notes = list[str]()
-        consent = list[str]()
-        records = read_records(source, options, notes.append, consent.append)
-        return cls(records, options.classes, source, notes, consent=consent[0])
+        index = read_index(source, options, notes.append)
+        return cls(**index._asdict(), classes=options.classes, source=source, notes=notes)
 
     @classmethod
     def from_case_files(cls, paths: Iterable[Path], classes: Classes, series: str = "") -> ImageDataset:
@@ -131,6 +134,17 @@ class ImageDataset:
         """Raise DataError if a label is not one of `classes`."""
         require_known_labels(self.records, self.classes)
 
+    def require_patients(self) -> None:
+        """Raise DataError if no image has a patient ID. A study's ID is none, since a patient may have several."""
+        if self.id_units and self.id_units.isdisjoint(("patient", "lesion", "folder")):
+            unit = self.classes.unit
+            raise DataError(
+                f"no {unit} of {self.source} has a patient ID, so one patient could be in both training and test data, "
+                "or pass for a whole class",
+                remedy="name the manifest's column of the patients in data.columns.patient, or give each patient a "
+                f"folder; if each patient has only one {unit} or study, set data.one_image_per_patient = true",
+            )
+
     def summary(self, min_patients: int = 1, *, trains: bool = True) -> DataSummary:
         """Count the records and run the checks that need no decoding. `summarise` describes the arguments."""
         return summarise(self.records, self.classes, self.source, min_patients, trains=trains)
@@ -175,6 +189,11 @@ class ImageDataset:
                 show(done, total)
 
             return replace(self, records=(known or KnownFiles()).identify(self.records, input, on_progress))
+
+    @property
+    def id_unit(self) -> str:
+        """What IDs stand for of which a patient may have several, such as "lesions"; otherwise ""."""
+        return next((f"{unit}s" for unit in ("examination", "lesion") if unit in self.id_units), "")
 
     def subset(self, *splits: str) -> ImageDataset:
         """Return the records of some splits: "train", "val" (selects the epoch) or "test" (evaluates releases)."""

@@ -2,8 +2,8 @@
 
     known = KnownFiles.load(path)
     with known.serving_headers():
-        records = read_records(source, options)
-    records = known.identify(records, base.input)
+        images = ImageDataset.read(source, options)
+    records = known.identify(images.records, base.input)
 
 The agent's roster, its training history and the cache of decoded images all go by the resulting `ImageRecord.ids`.
 """
@@ -27,6 +27,7 @@ from datavector.data.decode import read_images
 from datavector.data.index.dicom_headers import read_header_if_dicom, reading_headers_with
 from datavector.data.io.dicom import DicomInfo
 from datavector.data.io.stored_pixels import DIGEST_LENGTH, FileDigest, digest_file
+from datavector.data.patient_identity import MAX_EXPORTS as MAX_EXPORTS
 from datavector.data.records import DigestFiles as DigestFiles
 from datavector.data.records import ImageId, ImageRecord
 from datavector.errors import UnreadableData
@@ -39,7 +40,6 @@ from datavector.utils.paths import glob
 BATCH_FILES = 64  # a stop signal takes effect between batches
 SAVE_SECONDS = 60  # how much hashing a killed process loses
 RENDERING_LENGTH = 8  # hexadecimal digits; only the versions of one image must differ in them
-MAX_EXPORTS = 5  # an image that more patients share is a blank or a placeholder, and nobody's copy
 ANY_INPUT = Input(32, (0.5,) * 3, (0.5,) * 3, orient_dicom=False)  # stored pixels depend on no base model
 
 

@@ -1,7 +1,8 @@
 """Keeps one person out of both training and test data, even under several patient IDs.
 
-Patients are *linked* if they share an identical image, or if their DICOM headers name the same person. A new split
-keeps linked patients together. Any other split loses its test patients who are linked to a patient outside it.
+Patients are *linked* if they share an identical image, if their DICOM headers name the same person, or if their IDs are
+one (see `patient_identity`). A new split keeps linked patients together. Any other split loses its test
+patients who are linked to a patient outside it.
 
 The records must be identified. Tests: tests/datavector/data/test_linked_patients.py, tests/agent/data/test_splits.py.
 """
@@ -11,14 +12,14 @@ from collections.abc import Sequence, Set
 from dataclasses import replace
 
 from datavector.data.dataset import ImageDataset
-from datavector.data.image_identity import MAX_EXPORTS
+from datavector.data.patient_identity import MAX_EXPORTS, connect
 from datavector.data.records import ImageRecord, patient_keys
 from datavector.utils.console import format_count
 
 MAX_PERSON_FRACTION = 0.2  # of the patients; a DICOM PatientID that more of them share was written by an anonymiser
 
 KeyedRecords = Sequence[tuple[ImageRecord, str]]
-"""Records, each with its entry of `patient_keys`."""
+"""Records, each with a name for its patient."""
 
 
 def join_patients(images: ImageDataset, *, by_headers: bool = True) -> ImageDataset:
@@ -28,32 +29,16 @@ def join_patients(images: ImageDataset, *, by_headers: bool = True) -> ImageData
     """
     keyed = list(zip(images, patient_keys(images.records), strict=True))
     held_out = {patient for record, patient in keyed if record.split in ("val", "test")}
-    partners = defaultdict[str, set[str]](set)
-    for patients in (*_link_by_pixels(keyed), *(_link_by_headers(keyed) if by_headers else ())):
-        if joinable := patients - held_out:
-            first = min(joinable)
-            partners[first] |= joinable
-            for patient in joinable:
-                partners[patient].add(first)
-
-    # Find the connected components of the graph `partners`. `joint_ids` maps each patient to the lowest ID in that
-    # patient's component.
-    joint_ids = dict[str, str]()
-    for first in sorted(partners):
-        pending = [first]
-        while pending:
-            patient = pending.pop()
-            if patient not in joint_ids:
-                joint_ids[patient] = first
-                pending += partners[patient]
-    records = [replace(record, group=joint_ids[key]) if key in joint_ids else record for record, key in keyed]
+    links = (*_link_by_pixels(keyed), *(_link_by_headers(keyed) if by_headers else ()))
+    joint_ids = connect(patients - held_out for patients in links)
+    records = [replace(record, joint_id=joint_ids[key]) if key in joint_ids else record for record, key in keyed]
     return replace(images, records=records)
 
 
 def restore_patients(joined: ImageDataset, original: ImageDataset) -> ImageDataset:
     """Undo `join_patients`: return `joined` with the patient IDs from `original`. The splits stay as they are."""
-    patients = {record.image_refs: record.group for record in original}
-    return replace(joined, records=[replace(record, group=patients[record.image_refs]) for record in joined])
+    joint_ids = {record.image_refs: record.joint_id for record in original}
+    return replace(joined, records=[replace(record, joint_id=joint_ids[record.image_refs]) for record in joined])
 
 
 def without_leaks(images: ImageDataset, held_out: Sequence[str] = ("test",)) -> ImageDataset:
@@ -61,7 +46,7 @@ def without_leaks(images: ImageDataset, held_out: Sequence[str] = ("test",)) -> 
 
     What the checks call a fault stays for them to find: one ID in both, and one image with two labels.
     """
-    keyed = list(zip(images, patient_keys(images.records), strict=True))
+    keyed = [(record, record.group or record.patient) for record in images]
     tested = {patient for record, patient in keyed if record.split in held_out}
     tested -= {patient for record, patient in keyed if record.split not in ("", *held_out)}
     if not tested:
@@ -73,12 +58,13 @@ def without_leaks(images: ImageDataset, held_out: Sequence[str] = ("test",)) -> 
     disputed = {pixels for pixels, names in labels.items() if len(names) > 1 and images.classes.have_contrast(names)}
     links = (*_link_by_pixels(keyed, ignored=disputed), *_link_by_headers(keyed))
     leaked = {patient for patients in links if patients - tested for patient in patients & tested}
-    if not leaked:
+    people = {record.patient for record, patient in keyed if patient in leaked or patient not in tested}
+    records = [record for record, patient in keyed if not (patient in tested and record.patient in people)]
+    if len(records) == len(images):
         return images
-    records = [record for record, patient in keyed if patient not in leaked]
     note = (
         f"Not used: {format_count(len(images) - len(records), f'test {images.classes.unit}')}, of patients who share "
-        "an identical image or their DICOM PatientID with a training patient."
+        "an identical image, their DICOM PatientID or another spelling of their ID with a training patient."
     )
     # With fewer patients, a placeholder may have become a link.
     return without_leaks(replace(images, records=records, notes=[*images.notes, note]), held_out)

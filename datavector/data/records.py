@@ -96,9 +96,14 @@ class ImageRecord:
     joint_id: str = field(default="", compare=False)
 
     @property
+    def patient_id(self) -> str:
+        """One ID for all of a patient's images, or "" if they have none."""
+        return self.joint_id or self.group
+
+    @property
     def patient(self) -> str:
         """Who this is, for splitting and counting. Without an ID, each study or else each file is a patient."""
-        return self.joint_id or self.group or self.study or str(self.path)
+        return self.patient_id or self.study or str(self.path)
 
     @property
     def image_refs(self) -> tuple[ImageRef, ...]:
@@ -119,7 +124,7 @@ class ImageRecord:
         study = self.study or str(self.path)
         group = self.group or study
         return [
-            ImageRecord(path, self.labels, self.split, group, frame, self.subgroups, study)
+            ImageRecord(path, self.labels, self.split, group, frame, self.subgroups, study, joint_id=self.joint_id)
             for path, frame in self.image_refs
         ]
 
@@ -155,6 +160,7 @@ class ManifestOptions:
         subgroup_columns: the columns that define subgroups; by default those for sex, age and device.
         encoding: the codec of a manifest that is a text file.
         ignore_columns, ignore_sheets: those that the hospital has declared irrelevant. They are not read.
+        joins_ids: whether IDs such as 7 and 007 are one patient (see `patient_identity`).
         digest_files: a `KnownFiles.digest_files` that remembers, so that the search for copies reads no file twice.
         allows_unread_consent: only for counting what earlier settings admitted; such images must not be used.
     """
@@ -172,6 +178,7 @@ class ManifestOptions:
     encoding: str = "utf-8"
     ignore_columns: Sequence[str] = ()
     ignore_sheets: Sequence[str] = ()
+    joins_ids: bool = True
     digest_files: DigestFiles | None = None
     allows_unread_consent: bool = False
 
@@ -296,11 +303,11 @@ def require_known_labels(records: Iterable[ImageRecord], classes: Sequence[str])
 
 
 def _inherit_group_splits(records: Sequence[ImageRecord]) -> list[ImageRecord]:
-    """Give unassigned records the split of their group: "test" if any image is in it, else "val", else "train"."""
+    """Give unassigned records the split of their patient: "test" if any image is in it, else "val", else "train"."""
     splits: dict[str, str] = {}
     for split in ("train", "val", "test"):
-        splits |= {record.group: split for record in records if record.group and record.split == split}
-    return [_with_split(record, record.split or splits.get(record.group, "")) for record in records]
+        splits |= {record.patient_id: split for record in records if record.patient_id and record.split == split}
+    return [_with_split(record, record.split or splits.get(record.patient_id, "")) for record in records]
 
 
 def _with_split(record: ImageRecord, split: str) -> ImageRecord:
@@ -358,7 +365,7 @@ def _patients_by_class(records: Iterable[ImageRecord], keys: Iterable[str]) -> I
 
 def patient_keys(records: Sequence[ImageRecord], *, min_path_parts: int = 1) -> list[str]:
     """Return each record's patient ID, else its study, else the shortest end of its path that no other file has."""
-    ambiguous = {record.path for record in records if not (record.group or record.study)}
+    ambiguous = {record.path for record in records if not (record.patient_id or record.study)}
     ends: dict[Path, str] = {}
     length = min_path_parts
     while ambiguous:
@@ -366,7 +373,7 @@ def patient_keys(records: Sequence[ImageRecord], *, min_path_parts: int = 1) -> 
         counts = Counter(ends[path] for path in ambiguous)
         ambiguous = {path for path in ambiguous if counts[ends[path]] > 1}
         length += 1
-    return [record.group or record.study or ends[record.path] for record in records]
+    return [record.patient_id or record.study or ends[record.path] for record in records]
 
 
 def _choose_validation_set(
@@ -418,7 +425,7 @@ def _shuffled_groups(candidates: Sequence[ImageRecord], seed: int) -> list[list[
     groups: defaultdict[str, list[ImageRecord]] = defaultdict(list)
     for record, (folder, name) in zip(candidates, files, strict=True):
         file = f"{folders[folder]}/{name}".removeprefix(common).lstrip("/")
-        groups[f"group\0{record.group}" if record.group else f"file\0{file}"].append(record)
+        groups[f"group\0{record.patient_id}" if record.patient_id else f"file\0{file}"].append(record)
     return [groups[key] for key in sorted(groups, key=lambda key: _shuffle_key(seed, key))]
 
 

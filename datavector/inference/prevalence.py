@@ -53,7 +53,7 @@ class Prevalence:
         """Count patients per class, once per distinct label. Records with a label outside `classes` are skipped."""
         records = [record for record in records if {*classes}.issuperset(record.labels)]
         labels = encode_labels([record.labels for record in records], classes)
-        groups = [record.group for record in records]
+        groups = [record.patient_id for record in records]
         counts = np.bincount(PatientIndex.from_labels(labels, groups).labels, minlength=len(classes))
         return cls(population, dict(zip(classes, counts.tolist(), strict=True)))
 

@@ -42,13 +42,13 @@ def choose_images(records: Sequence[ImageRecord]) -> list[int]:
     They are of as many patients as possible, and of each class in turn, so that a rare disease causes no abstention.
     """
     owners = [record for record in records for _ in record.image_refs]
-    if len(owners) < MIN_IMAGES or len({record.group or record for record in records}) < MIN_PATIENTS:
+    if len(owners) < MIN_IMAGES or len({record.patient for record in records}) < MIN_PATIENTS:
         return []
     counts = Counter[object]()
     ranks = {}
     for index in np.random.default_rng(0).permutation(len(owners)).tolist():
         record = owners[index]
-        patient = record.group or record
+        patient = record.patient
         counts[patient] += 1
         counts[record.labels, counts[patient]] += 1
         ranks[index] = counts[patient], counts[record.labels, counts[patient]]

@@ -86,7 +86,7 @@ def fit_personalised_model(
     held_out = HeldOut(
         classes,
         test.labels.numpy(),
-        [record.group for record in test.records],
+        [record.patient_id for record in test.records],
         pool(outputs[Output.RELEASE_LOGITS]),
         pool(outputs[Output.OWN_LOGITS]) if Output.OWN_LOGITS in outputs else None,
         find_trained_classes(classes, own_model.class_counts if own_model else ()),
@@ -112,7 +112,7 @@ def _fit_detector(
     foreign = draw_foreign_images(ensemble.base.input).transpose(0, 3, 1, 2)
     pixels = np.concatenate([images.images.numpy()[chosen], foreign])
     features, foreign_features = np.split(run(ensemble, pixels, [Output.FEATURES])[Output.FEATURES], [len(chosen)])
-    patients = number_patients([record.group for record in images.records])
+    patients = number_patients([record.patient_id for record in images.records])
     patients = np.repeat(patients, [len(record.image_refs) for record in images.records])
     options = local_options(ensemble.base)
     detector = OodDetector.fit(features, options, patients=patients[chosen])

@@ -2,11 +2,9 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from operator import itemgetter
 from pathlib import Path
 
-from datavector.data import ImageRecord, ManifestOptions
-from datavector.data.index.manifest import read_manifest
+from datavector.data import ImageDataset, ImageRecord, ManifestOptions
 from datavector.utils.cpu_memory import available_cores
 from datavector_trials.demo.images.lesions import LABELS
 from datavector_trials.demo.images.synthetic import ImageGroup, equal_shares, generate_groups, hospital_name
@@ -43,18 +41,18 @@ def generate_images(folder: Path, *, num_hospitals: int, images_per_hospital: in
     for number in range(num_hospitals):
         groups.append(ImageGroup("train", number, images_per_hospital, equal_shares(_classes_of_hospital(number))))
         groups.append(ImageGroup("test", number, TEST_IMAGES_PER_HOSPITAL, equal_shares(LABELS)))
-    rows = read_manifest(generate_groups(folder, groups, seed=seed, threads=available_cores()), ManifestOptions())
+    manifest = generate_groups(folder, groups, seed=seed, threads=available_cores())
+    images = ImageDataset.read(manifest, ManifestOptions(subgroup_columns=["hospital"]))
     records_by_clinic: dict[str, list[ImageRecord]] = {}
-    for record, row in sorted(rows, key=itemgetter(0)):
-        records_by_clinic.setdefault(row["hospital"], []).append(record)
+    for record in images:
+        records_by_clinic.setdefault(record.subgroups["hospital"], []).append(record)
 
     hospitals = {}
     for number in range(num_hospitals):
         name = hospital_name(number)
         hospitals[name] = [record for record in records_by_clinic[name] if record.label in _classes_of_hospital(number)]
     reference = [replace(record, split="") for record in records_by_clinic[hospital_name(num_hospitals)]]
-    test = sorted(record for record, _ in rows if record.split == "test")
-    return DemoImages(reference, hospitals, test)
+    return DemoImages(reference, hospitals, [*images.subset("test")])
 
 
 def _classes_of_hospital(number: int) -> list[str]:

@@ -55,7 +55,7 @@ class Evaluator:
 
     def result(self, rows: Sequence[Row], notes: Sequence[str] = ()) -> SimulationResult:
         """Collect rows that were made on this test set."""
-        patient_ids = PatientIds.from_ids(record.group for record in self.test.records)
+        patient_ids = PatientIds.from_ids(record.patient_id for record in self.test.records)
         patients = len(set(self.samples.patients))
         return SimulationResult(
             rows,

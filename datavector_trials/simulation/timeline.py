@@ -69,7 +69,9 @@ class ScheduledRun:
     def _create_agent(self, consortium: VirtualConsortium, name: str) -> VirtualAgent:
         federation = self._federation
         # The manifest has the standard columns and the classes' names, and only the images with consent.
-        kept = federation.settings.require_data().model_dump(include={"validation", "test", "max_corrupt"})
+        kept = federation.settings.require_data().model_dump(
+            include={"validation", "test", "max_corrupt", "join_similar_ids"}
+        )
         data = Data(path=federation.folder / "hospitals" / f"{name}.csv", **kept)
         training = federation.settings.training.model_copy(update={"hours": ""})
         unused = {"policy": None, "base": None, "offline_dir": None, "datasheet": None, "personalised_model": False}

@@ -105,7 +105,7 @@ def summarise(
         for split, split_records in records_by_split.items()
         if split_records
     }
-    patient_count = len({record.group for record in records if record.group})
+    patient_count = len({record.patient_id for record in records} - {""})
     patients_by_class = _patients_by_class(records) if effective_classes.is_multilabel else {}
     if effective_classes.is_multilabel:
         warnings = [
@@ -148,7 +148,7 @@ def summarise(
 
 
 def trainable_classes(records: Iterable[ImageRecord], min_patients: int) -> set[str]:
-    """Return the classes with enough training samples, and `min_patients` patients. A sample without an ID is one."""
+    """Return the classes with enough training samples, and `min_patients` patients."""
     training = [record for record in records if record.split in ("", "train")]
     patients = _count_patients(training)
     samples = count_classes(training)
@@ -297,8 +297,8 @@ def _check_auroc_patients(
 
 
 def _count_patients(records: Iterable[ImageRecord]) -> Counter[str]:
-    """Count the patients of each class. A sample without an ID is a patient."""
-    pairs = {(label, record.group or index) for index, record in enumerate(records) for label in record.labels}
+    """Count the patients of each class."""
+    pairs = {(label, record.patient) for record in records for label in record.labels}
     return Counter(label for label, _ in pairs)
 
 
@@ -317,9 +317,9 @@ def _warnings(unit: str, *candidates: tuple[str, Sequence[str], str]) -> list[Re
 def _patients_by_class(records: Iterable[ImageRecord]) -> dict[str, set[str]]:
     """Collect the patients of each class of a multi-label dataset."""
     patients: defaultdict[str, set[str]] = defaultdict(set)
-    for group, labels in {(record.group, record.labels) for record in records if record.group}:
+    for patient, labels in {(record.patient_id, record.labels) for record in records if record.patient_id}:
         for label in labels:
-            patients[label].add(group)
+            patients[label].add(patient)
     return patients
 
 
@@ -342,8 +342,8 @@ def _check_patient_contradictions(
         patient_id: [] for patient_ids in contradicting.values() for patient_id in patient_ids
     }
     for record in records:
-        if record.group in examples:
-            examples[record.group].append(record)
+        if record.patient_id in examples:
+            examples[record.patient_id].append(record)
     text = (
         f"{unit.capitalize()}s of {format_count(len(examples), 'patient')} contradict each other in "
         f"{format_list(counts)}. That may be right, as findings come and go. If one {unit} shows what another cannot, "

@@ -42,7 +42,7 @@ def check_device_confounding(records: Sequence[ImageRecord], classes: Classes) -
         return "" if name in MISSING_VALUES else name
 
     # A patient's images are not independent evidence.
-    distinct = {(record.group or record.path, record.labels, device(record)): record for record in records}
+    distinct = {(record.patient, record.labels, device(record)): record for record in records}
     counts = _describe_confounding([*distinct.values()], classes, device)
     text = (
         f"The device gives the class away: {counts}. A model can learn the device instead of the finding, and still "

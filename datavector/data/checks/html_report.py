@@ -164,7 +164,7 @@ def _class_table_rows(
             {
                 "label": label,
                 "images": split_counts[label],
-                "patients": len({decode_report.records[index].group for index in indices} - {""}),
+                "patients": len({decode_report.records[index].patient_id for index in indices} - {""}),
                 "pixels": " to ".join(
                     f"{width} x {height}" for width, height in dict.fromkeys(sizes_by_area[:1] + sizes_by_area[-1:])
                 ),

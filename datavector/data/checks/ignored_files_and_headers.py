@@ -127,7 +127,7 @@ def _check_header_patients(records: Sequence[ImageRecord], owners: Mapping[Path,
     leaks = find_split_leaks(
         person_records
         for person_records in records_by_owner.values()
-        if len({record.group for record in person_records}) > 1
+        if len({record.patient_id for record in person_records}) > 1
     )
     if leaks:
         text = (

@@ -42,7 +42,7 @@ def check_patients(records: Sequence[ImageRecord], classes: Classes) -> list[Rem
     """
     patients: defaultdict[str, list[ImageRecord]] = defaultdict(list)
     for record in records:
-        patients[record.group].append(record)
+        patients[record.patient_id].append(record)
     unidentified = patients.pop("", [])
     unit = classes.unit
     remarks = []

@@ -14,6 +14,7 @@ from datavector.artifacts.base_model import Input
 from datavector.data.checks.remark_type import Remark, severity_for
 from datavector.data.checks.similarity import BATCH_SIZE, MIN_SIMILAR_CORRELATION, Indices, SimilarityIndex
 from datavector.data.input_errors import DecodeFailure
+from datavector.data.patient_identity import MAX_EXPORTS
 from datavector.data.records import ImageRecord
 from datavector.errors import DataErrorCode
 from datavector.labels import UNNAMED_CLASSES, Classes
@@ -265,8 +266,6 @@ def _has_identical_samples_in_conflict(
 
     An image that more than MAX_EXPORTS samples share is a placeholder, which is merely unusable, as a blank one is.
     """
-    from datavector.data.image_identity import MAX_EXPORTS  # predictions do without its pydantic
-
     digests = defaultdict[object, set[int]](set)
     samples = {}
     for index in np.flatnonzero(~signatures.is_constant).tolist():
@@ -308,8 +307,6 @@ def _check_converted_copies(
     records: Sequence[ImageRecord], signatures: ImageSignatures, non_constant: NDArray[np.intp], allowed: float
 ) -> list[Remark]:
     """Find too many test images that decode as training images do. Splitting sees only copies in the same format."""
-    from datavector.data.image_identity import MAX_EXPORTS  # predictions do without its pydantic
-
     leaks = tuple(
         copies
         for copies in _find_duplicates(records, signatures, non_constant, UNNAMED_CLASSES)

@@ -130,7 +130,7 @@ def check_dataset(
     remarks = (
         *(Remark("warning" if isinstance(note, WarningNote) else "note", note_kind, note) for note in dataset.notes),
         *(Remark("note", "splits", note) for note in split_dataset.notes[len(dataset.notes) :]),
-        *check_unlisted_images(source, options, dataset.records),
+        *check_unlisted_images(dataset),
         *summary.remarks,
         *check_dicom_headers(split_dataset.records),
         *_check_images(split_dataset, decode_report, input, max_unusable),

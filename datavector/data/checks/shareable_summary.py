@@ -85,7 +85,7 @@ def build_shareable_summary(
         min_patients: the setting `privacy.min_class_size`, which can only widen the ranges.
     """
     step = max(min_patients, MIN_CLASS_PATIENTS)
-    by_class = _count_patients((_patient(record), label) for record in decoded.records for label in record.labels)
+    by_class = _count_patients((record.patient, label) for record in decoded.records for label in record.labels)
     hidden = set(_opposites_of_small_classes(by_class, classes, step))
     rows = [("class", name, "hidden" if name in hidden else _format_range(by_class[name], step)) for name in classes]
 
@@ -106,10 +106,6 @@ def build_shareable_summary(
         unit = "case" if classes.is_case_level else "file"
         notes.append(f"Patient IDs are missing: each {unit} without one counts as a patient, so there may be fewer.")
     return ShareableSummary(rows, notes)
-
-
-def _patient(record: ImageRecord) -> Patient:
-    return record.group or record.path
 
 
 def _count_patients(values: Iterable[tuple[Patient, str]]) -> Counter[str]:
@@ -144,11 +140,11 @@ def _count_image_properties(images: Sequence[tuple[ImageRecord, bool]], input: I
         for done, (record, is_coloured) in enumerate(images, 1):
             header = headers.get(record.path)
             side = min(header.size if header else read_size(record.path))
-            kind = (_patient(record), SIDE_NAMES[bisect_right(SIDE_LIMITS, side) - 1], _modality(header))
+            kind = (record.patient, SIDE_NAMES[bisect_right(SIDE_LIMITS, side) - 1], _modality(header))
             if kind not in kinds:
                 kinds.add(kind)
                 is_colour = is_coloured if input.values == "colour" else _is_stored_in_colour(record, input)
-                colours.append((_patient(record), "colour" if is_colour else "greyscale"))
+                colours.append((record.patient, "colour" if is_colour else "greyscale"))
             advance(done, len(images))
     return {
         "shorter side": _count_patients((patient, size) for patient, size, _ in kinds),

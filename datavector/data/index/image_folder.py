@@ -13,6 +13,7 @@ from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+from datavector.data.index.rows import IndexRow, Reason
 from datavector.data.input_errors import SkipNote, WarningNote
 from datavector.data.io.dicom import is_dicom
 from datavector.data.io.formats import VOLUME_EXTENSIONS, extension, is_image, lacks_extension, supported_extensions
@@ -73,7 +74,7 @@ class FolderContents:
 
 def read_folder(
     root: Path, classes: Classes = UNNAMED_CLASSES, add_note: Callable[[str], None] = lambda _: None
-) -> list[ImageRecord]:
+) -> list[IndexRow]:
     """Index all images below `root`.
 
     An image's patient is the first folder below its class, after any levels that all images share (`nevus/images/`).
@@ -94,19 +95,22 @@ def read_folder(
         subject = format_count(contents.broken_link_count, "link leads", "links lead")
         add_note(WarningNote(f"{subject} nowhere, so images may be missing: check that all drives are mounted."))
     masks = find_masks([path for path, _ in contents.images], add_note)
-    images = [(path, folders) for path, folders in contents.images if path not in masks]
     class_depth = 1 if contents.splits else 0
-    shared_depth = _shared_folder_depth({folders[class_depth + 1 :] for _, folders in images})
+    subpaths = {folders[class_depth + 1 :] for path, folders in contents.images if path not in masks}
+    patient_depth = class_depth + 1 + _shared_folder_depth(subpaths)
     return [
-        ImageRecord(
-            path,
-            (folders[class_depth],),
-            SPLIT_ALIASES[folders[0].lower()] if contents.splits else "",
-            # The patient: the first folder below the class and the shared levels, or "" if there is none.
-            "".join(folders[class_depth + 1 + shared_depth : class_depth + 2 + shared_depth]),
-            study=_study_path(path, folders, class_depth + 1 + shared_depth) if classes.is_case_level else "",
+        IndexRow(
+            ImageRecord(
+                path,
+                (folders[class_depth],),
+                SPLIT_ALIASES[folders[0].lower()] if contents.splits else "",
+                # The patient: the first folder below the class and the shared levels, or "" if there is none.
+                "".join(folders[patient_depth : patient_depth + 1]),
+                study=_study_path(path, folders, patient_depth) if classes.is_case_level else "",
+            ),
+            reason=Reason.NOT_DIAGNOSTIC if path in masks else None,
         )
-        for path, folders in images
+        for path, folders in contents.images
     ]
 
 

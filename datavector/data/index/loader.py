@@ -5,14 +5,12 @@ Tests: tests/datavector/data/index/test_manifest.py, tests/datavector/data/index
 
 import logging
 from collections import Counter
-from collections.abc import Mapping, Sequence, Set
-from dataclasses import replace
+from collections.abc import Iterable, Mapping, Sequence, Set
 from pathlib import Path
-from unicodedata import normalize
+from typing import NamedTuple
 
 from datavector.data.index.case_grouping import group_into_cases, require_series
-from datavector.data.index.consent_report import NO_CONSENT, report_consent
-from datavector.data.index.copies import exclude_copies
+from datavector.data.index.consent_report import NO_CONSENT, count_scopes, report_consent
 from datavector.data.index.dicom_headers import (
     describe_repeated_positions,
     find_companion_files,
@@ -23,10 +21,13 @@ from datavector.data.index.dicom_headers import (
 from datavector.data.index.group_columns import separate_studies
 from datavector.data.index.image_folder import find_masks, read_folder
 from datavector.data.index.label_spelling import Spellings
-from datavector.data.index.manifest import find_manifest_sheet, read_sheet
+from datavector.data.index.manifest import ManifestSheet, find_manifest_sheet
+from datavector.data.index.manifest_rows import list_rows
 from datavector.data.index.multilabel import AddNote, label_folders
-from datavector.data.index.patient_ids import assign_patients, with_dicom_persons
+from datavector.data.index.patient_ids import identify_patients, set_dicom_persons
+from datavector.data.index.refusals import leave_out_copies
 from datavector.data.index.row_rules import column_rules, requested_series
+from datavector.data.index.rows import IndexRow, Reason, in_use
 from datavector.data.input_errors import SkipNote, WarningNote
 from datavector.data.io.dicom import SCOUT_KIND, SCREEN_KIND, DicomInfo
 from datavector.data.io.formats import RASTER_EXTENSIONS, extension
@@ -46,72 +47,71 @@ from datavector.utils.paths import exists, is_dir, is_file
 
 logger = logging.getLogger(__name__)
 
-DEFAULT_OPTIONS = ManifestOptions()  # standard column names, no label mapping
+
+class Index(NamedTuple):
+    """What an image folder or a manifest lists.
+
+    Attributes:
+        rows: all, also those that are left out.
+        records: the images or cases in use, sorted.
+        consent: the report on how consent was read.
+        id_units: what the IDs in use stand for, such as "patient" or "lesion"; "image" or "case" if there is none.
+        root: the folder that a manifest's column `file` is relative to; None if no such column names the images.
+    """
+
+    rows: Sequence[IndexRow]
+    records: list[ImageRecord]
+    consent: str
+    id_units: Set[str]
+    root: Path | None
 
 
-def read_records(
-    source: Path,
-    options: ManifestOptions = DEFAULT_OPTIONS,
-    add_note: AddNote = logger.info,
-    tell_consent: AddNote = logger.debug,
-) -> list[ImageRecord]:
-    """Index an image folder or a manifest, and return the sorted records: one per image, or one per case.
-
-    A folder that contains a `manifest.csv` is read through that manifest. A label that differs from a class only in
-    its spelling becomes that class; without known classes, such variants become the most frequent one.
-    DICOM files are grouped by the patient in their header, unless the manifest names the patient.
+def read_index(source: Path, options: ManifestOptions, add_note: AddNote) -> Index:
+    """Index an image folder or a manifest. A folder that contains a `manifest.csv` is read through that manifest.
 
     Args:
         add_note: receives messages about skipped files and about unknown or ignored findings.
-        tell_consent: receives the report on how consent was read.
     Raises:
         UnreadableData: `source` is missing, unreadable, or neither an image folder nor a manifest.
         DataError: `source` has no images, or lacks a column that a setting names.
     """
-    in_folders = is_image_folder(source)
-    header: Sequence[str] = ()
-    if in_folders:
-        _reject_column_rules(source, options)
-        records = read_folder(source, options.classes, add_note)
-    elif is_dir(source) or (source.suffix.lower() in MANIFEST_EXTENSIONS and is_file(source)):
-        path = manifest_path(source)
-        sheet = find_manifest_sheet(path, options, add_note)
-        rows, refusals = read_sheet(path, sheet, options, add_note)
-        masks = find_masks([record.path for record, _ in rows], add_note)
-        records = [record for record, _ in rows if record.path not in masks]
-        header = sheet.header
+    classes = options.classes
+
+    # 1. List the rows. A manifest's have their patients by now, since its objections need them.
+    sheet = _read_sheet(source, options, add_note)
+    if sheet:
+        rows = list_rows(sheet, options, add_note)
+        _leave_out(rows, dict.fromkeys(find_masks(_files(rows), add_note), "mask"))
     else:
-        remedy = "give a folder with one folder per class, or a manifest with the columns file and label"
-        if not exists(source):
-            raise UnreadableData(f"{source} does not exist", remedy=f"check that its drive is mounted, or {remedy}")
-        raise UnreadableData(f"{source} is neither a folder nor a manifest (.csv, .xlsx)", remedy=remedy)
-    if not options.classes.is_multilabel:
-        records = _map_labels(records, options, add_note)
-    elif in_folders:
-        records = label_folders(source, records, options)
-    records = _apply_dicom_headers(
-        source, list(map(_normalize_patient, records)), add_note, options.classes, in_folders=in_folders
-    )
-    if not records and options.classes.is_multilabel:
-        raise DataError(f"no image of {source} has a known finding", remedy="mark findings as present or absent")
-    if not records:
-        raise DataError(f"data.labels leaves out every image of {source}", remedy="map one label or more to a class")
-    if in_folders:
-        tell_consent(NO_CONSENT)
-    else:
-        unused_columns = sheet.unused_columns(options)
-        tell_consent(
-            report_consent(
-                sheet.location, options, sheet.rows, sheet.columns, unused_columns, records, refusals, add_note
-            )
-        )
-    if options.classes.is_case_level:
-        series = requested_series(options, header)
-        if not in_folders:
-            records = separate_studies(records, add_note)
-        records = group_into_cases(records, options.classes.max_images, add_note, series=series)
-        require_series(records, series)
-    return sorted(records if in_folders else exclude_copies(path, records, refusals, options, add_note))
+        rows = read_folder(source, classes, add_note)
+
+    # 2. Leave out those without a label, or without a diagnostic image.
+    _apply_labels(source, in_use(rows), options, add_note, in_folders=not sheet)
+    headers = read_headers(_files(rows))
+    _leave_out_non_diagnostic(source, rows, headers, classes, add_note, in_folders=not sheet)
+
+    # 3. Complete the patients, and the studies.
+    set_dicom_persons(in_use(rows), headers)
+    placeholder = _placeholder_study(in_use(rows), headers) if classes.is_case_level else ""
+    if classes.is_case_level and not sheet:
+        _take_header_studies(in_use(rows), headers, placeholder)
+    if not sheet:
+        identify_patients(rows, in_folders=True, joins=options.joins_ids)
+    if placeholder and (not sheet or any(row.record.study in ("", placeholder) for row in in_use(rows))):
+        _replace_placeholder_study(in_use(rows), headers, placeholder, add_note)
+    if count := len({row.record.joint_id for row in in_use(rows)} - {""}):
+        subject = format_count(count, "patient has", "patients have")
+        add_note(f"{subject} several IDs, such as 7 and 007, or 12_L and 12_R (data.join_similar_ids).")
+    scopes = count_scopes(rows, headers, sheet, options)
+    consent = report_consent(sheet, options, rows, scopes, add_note) if sheet else NO_CONSENT
+
+    # 4. Take each image once, group the images into cases, and leave out whoever shares one with an objector.
+    records = [*{row.image_ref: row.record for row in in_use(rows)}.values()]
+    if classes.is_case_level:
+        records = _group_cases(rows, records, sheet, options, add_note)
+    records = leave_out_copies(source, rows, records, options, add_note)
+    root = sheet.root if sheet and sheet.columns["file"] else None
+    return Index(rows, sorted(records), consent, {scope.unit for scope in scopes}, root)
 
 
 def is_image_folder(source: Path) -> bool:
@@ -122,6 +122,19 @@ def is_image_folder(source: Path) -> bool:
 def manifest_path(source: Path) -> Path:
     """Return the manifest that is read for a file or a folder, if it exists."""
     return source / MANIFEST_FILE if is_dir(source) else source
+
+
+def _read_sheet(source: Path, options: ManifestOptions, add_note: AddNote) -> ManifestSheet | None:
+    """Parse the manifest; None for an image folder."""
+    if is_image_folder(source):
+        _reject_column_rules(source, options)
+        return None
+    if is_dir(source) or (source.suffix.lower() in MANIFEST_EXTENSIONS and is_file(source)):
+        return find_manifest_sheet(manifest_path(source), options, add_note)
+    remedy = "give a folder with one folder per class, or a manifest with the columns file and label"
+    if not exists(source):
+        raise UnreadableData(f"{source} does not exist", remedy=f"check that its drive is mounted, or {remedy}")
+    raise UnreadableData(f"{source} is neither a folder nor a manifest (.csv, .xlsx)", remedy=remedy)
 
 
 def _reject_column_rules(folder: Path, options: ManifestOptions) -> None:
@@ -135,9 +148,42 @@ def _reject_column_rules(folder: Path, options: ManifestOptions) -> None:
         )
 
 
-def _map_labels(records: Sequence[ImageRecord], options: ManifestOptions, add_note: AddNote) -> list[ImageRecord]:
-    """Apply the label mapping and the classes' spelling, and drop the records that are mapped to ""."""
-    counts = Counter(record.label for record in records)
+def _files(rows: Iterable[IndexRow]) -> set[Path]:
+    return {row.record.path for row in in_use(rows)}
+
+
+def _leave_out(rows: Iterable[IndexRow], kinds: Mapping[Path, str]) -> None:
+    """Leave out the files that are not diagnostic, each of which has its kind in `kinds`."""
+    for row in rows if kinds else ():
+        if row.record.path in kinds:
+            row.leave_out(Reason.NOT_DIAGNOSTIC, f"{Reason.NOT_DIAGNOSTIC} ({kinds[row.record.path]})")
+
+
+def _apply_labels(
+    source: Path, rows: Sequence[IndexRow], options: ManifestOptions, add_note: AddNote, *, in_folders: bool
+) -> None:
+    """Turn single labels and the names of folders into classes. A manifest's findings are classes already."""
+    is_multilabel = options.classes.is_multilabel
+    if in_folders or not is_multilabel:
+        counts = Counter({row.image_ref: row.record.label for row in rows}.values())
+        classes = label_folders(source, counts, options) if is_multilabel else _map_labels(counts, options, add_note)
+        for row in rows:
+            if labels := classes[row.record.label]:
+                row.change(labels=labels)
+            else:
+                row.leave_out(Reason.NO_FINDING if is_multilabel else Reason.NO_LABEL)
+    if is_multilabel and not in_use(rows):
+        raise DataError(f"no image of {source} has a known finding", remedy="mark findings as present or absent")
+    if not in_use(rows):
+        raise DataError(f"data.labels leaves out every image of {source}", remedy="map one label or more to a class")
+
+
+def _map_labels(counts: Counter[str], options: ManifestOptions, add_note: AddNote) -> dict[str, tuple[str, ...]]:
+    """Return each label's class, or none if `data.labels` maps it to "".
+
+    A label that differs from a class only in its spelling becomes that class. Without known classes, such variants
+    become the most frequent one.
+    """
     mapping_keys = Spellings(options.labels)
     mapped_labels = {label: options.labels.get(mapping_keys.match(label), label) for label in counts}
     used_keys = {mapping_keys.match(label) for label in counts}
@@ -162,41 +208,15 @@ def _map_labels(records: Sequence[ImageRecord], options: ManifestOptions, add_no
         keys = format_list(sorted(map(repr, idle_keys)), MAX_LABELS_IN_MESSAGE)
         advice = "Check their spelling. In Helm's values, put labels such as yes and no in quotes."
         add_note(WarningNote(f"No image has these labels of data.labels: {keys}. {advice}"))
-    return [
-        record
-        if record.label == class_by_label[record.label]
-        else replace(record, labels=(class_by_label[record.label],))
-        for record in records
-        if class_by_label[record.label]
-    ]
+    return {label: (name,) if name else () for label, name in class_by_label.items()}
 
 
-def _normalize_patient(record: ImageRecord) -> ImageRecord:
-    """Apply Unicode normalization to the patient ID, so that differently typed accents and digits compare equal."""
-    return record if record.group.isascii() else replace(record, group=normalize("NFKC", record.group))
-
-
-def _with_header_study(record: ImageRecord, headers: Mapping[Path, DicomInfo], placeholder: str) -> ImageRecord:
-    """Give a record the study of its DICOM header, which may span several folders.
-
-    `placeholder` is a study UID that an anonymiser wrote into all files, or "". A record with that UID keeps its folder
-    as the study if it has a patient, and otherwise gets no study.
-    """
-    study = headers[record.path].study if record.path in headers else ""
-    if study and study == placeholder:
-        return record if record.group else replace(record, study="")
-    return replace(record, study=study) if study else record
-
-
-def _placeholder_study(records: Sequence[ImageRecord], headers: Mapping[Path, DicomInfo]) -> str:
+def _placeholder_study(rows: Sequence[IndexRow], headers: Mapping[Path, DicomInfo]) -> str:
     """Return the study UID that an anonymiser wrote into all files, although their labels or splits differ; else ""."""
-    dicom_records = [record for record in records if record.path in headers]
-    studies = {headers[record.path].study for record in dicom_records}
-    return (
-        studies.pop()
-        if len(studies) == 1 and len({(record.labels, record.split) for record in dicom_records}) > 1
-        else ""
-    )
+    records = [row.record for row in rows if row.record.path in headers]
+    studies = {headers[record.path].study for record in records}
+    have_several_labels = len({(record.labels, record.split) for record in records}) > 1
+    return studies.pop() if len(studies) == 1 and have_several_labels else ""
 
 
 def _find_previews(files: Set[Path], headers: Mapping[Path, DicomInfo]) -> set[Path]:
@@ -214,49 +234,71 @@ def _find_declared_scouts(files: Set[Path], headers: Mapping[Path, DicomInfo]) -
     return scouts if has_other_images else {}
 
 
-def _apply_dicom_headers(
-    source: Path, records: list[ImageRecord], add_note: AddNote, classes: Classes, *, in_folders: bool
-) -> list[ImageRecord]:
-    """Refine the patients from DICOM headers, and drop non-diagnostic files: of a manifest's, scouts and previews.
-
-    Args:
-        classes: for case-level labels, records from folders also get the study of their header.
-        in_folders: whether the records come from an image folder, so that their groups are folder names.
-    """
-    headers = read_headers(record.path for record in records)
-    files = {record.path for record in records}
-    if previews := _find_previews(files, headers):
-        records = [record for record in records if record.path not in previews]
+def _leave_out_non_diagnostic(
+    source: Path,
+    rows: Sequence[IndexRow],
+    headers: Mapping[Path, DicomInfo],
+    classes: Classes,
+    add_note: AddNote,
+    *,
+    in_folders: bool,
+) -> None:
+    """Leave out reports, scouts and the like. Of a manifest's files, leave out only declared scouts, and previews."""
+    if previews := _find_previews(_files(rows), headers):
+        _leave_out(rows, dict.fromkeys(previews, "preview"))
         add_note(SkipNote(f"{format_count(len(previews), 'image')} left out, by name the previews of DICOM files."))
     excluded = find_non_diagnostic_files(headers) if in_folders else {}
-    excluded |= _find_declared_scouts(files - previews - excluded.keys(), headers)
-    if excluded:
+    if excluded := excluded | _find_declared_scouts(_files(rows) - excluded.keys(), headers):
+        _leave_out(rows, excluded)
         kinds = format_kind_counts(excluded.values())
-        records = [record for record in records if record.path not in excluded]
-        if not records:
+        if not in_use(rows):
             raise DataError(
                 f"{source} holds no image to train on, only {kinds}",
                 remedy="export the images of these studies, too; to train on such files, list them in a manifest",
             )
         add_note(SkipNote(f"Non-diagnostic DICOM files are skipped: {kinds}."))
-    records = with_dicom_persons(records, headers)
-    if not in_folders and all(record.group for record in records):
-        return records
     for note in () if classes.is_case_level else describe_repeated_positions(headers):
         add_note(note)
-    placeholder = _placeholder_study(records, headers) if classes.is_case_level else ""
-    if in_folders and classes.is_case_level:
-        companion_files = find_companion_files([record.path for record in records], headers, classes, add_note)
-        records = [record for record in records if record.path not in companion_files]
-        records = [_with_header_study(record, headers, placeholder) for record in records]
-    records = assign_patients(records, headers, in_folders=in_folders)
-    without_study = {record.path for record in records if record.path in headers and record.study in ("", placeholder)}
-    if not (placeholder and (in_folders or without_study)):
-        return records
+    if in_folders:
+        companions = find_companion_files(_files(rows), headers, classes, add_note)
+        _leave_out(rows, dict.fromkeys(companions, "preview or mask"))
+
+
+def _take_header_studies(rows: Sequence[IndexRow], headers: Mapping[Path, DicomInfo], placeholder: str) -> None:
+    """Give the files of an image folder the study of their DICOM header, which may span several folders.
+
+    A file with the `placeholder` keeps its folder as the study, if that is a patient's.
+    """
+    for row in rows:
+        study = headers[row.record.path].study if row.record.path in headers else ""
+        if study and not (study == placeholder and row.record.group):
+            row.change(study="" if study == placeholder else study)
+
+
+def _replace_placeholder_study(
+    rows: Sequence[IndexRow], headers: Mapping[Path, DicomInfo], placeholder: str, add_note: AddNote
+) -> None:
+    """Let its series stand for the study of a file that has neither a real study nor a patient."""
     add_note("All DICOM files name one study, which is a placeholder: folders, patients or series stand for studies.")
-    return [
-        replace(record, study=headers[record.path].series)
-        if record.path in without_study and not record.group
-        else record
-        for record in records
-    ]
+    for row in rows:
+        if row.record.path in headers and row.record.study in ("", placeholder) and not row.record.group:
+            row.change(study=headers[row.record.path].series)
+
+
+def _group_cases(
+    rows: Sequence[IndexRow],
+    records: Sequence[ImageRecord],
+    sheet: ManifestSheet | None,
+    options: ManifestOptions,
+    add_note: AddNote,
+) -> list[ImageRecord]:
+    """Return the cases of the `records`, and leave out the rows whose images none of them has."""
+    series = requested_series(options, sheet.header if sheet else ())
+    records = separate_studies(records, add_note) if sheet else records
+    cases = group_into_cases(records, options.classes.max_images, add_note, series=series)
+    require_series(cases, series)
+    chosen = {(path, number) for case in cases for path, frame in case.image_refs for number in (0, frame)}
+    for row in rows:
+        if row.image_ref not in chosen:
+            row.leave_out(Reason.NOT_IN_CASE)
+    return cases

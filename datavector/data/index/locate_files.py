@@ -18,7 +18,7 @@ from unicodedata import normalize
 
 from datavector.data.index.dicom_headers import list_usable_images, read_headers
 from datavector.data.index.image_folder import list_candidate_files, walk
-from datavector.data.index.study_lookup import find_studies
+from datavector.data.index.study_lookup import SCIENTIFIC_NOTATION, find_studies
 from datavector.data.input_errors import (
     AMBIGUOUS_FILE_NAME,
     EMPTY_FILE_CELL,
@@ -29,6 +29,7 @@ from datavector.data.input_errors import (
     LIKELY_FOOTER_ROW,
     NOT_AN_IMAGE,
     NOT_EXPORTED,
+    ROUNDED_ID,
     UNSUPPORTED_VOLUME,
     Problem,
     leading_zeros_problem,
@@ -37,8 +38,8 @@ from datavector.data.input_errors import (
 from datavector.data.io.dicom import DicomInfo
 from datavector.data.io.formats import VOLUME_EXTENSIONS, extension, is_image, lacks_extension, stem
 from datavector.data.patient_identity import hash_identifier
-from datavector.data.records import ImageRef
-from datavector.labels import UNNAMED_CLASSES, Classes
+from datavector.data.records import ImageRef, ManifestOptions
+from datavector.labels import Classes
 from datavector.utils.names import fold_case, normalize_patient_id
 from datavector.utils.paths import is_dir
 
@@ -46,6 +47,7 @@ PREFIX_SAMPLE_SIZE = 100  # paths that `_strip_foreign_prefix` tries
 MAX_FOOTER_ROWS = 3  # such as a total, a mean and a footnote
 MAX_ACCESSION_LENGTH = 16  # characters, as DICOM defines it
 QUOTABLE_NUMBER = re.compile(r"\d{1,8}")  # longer numbers in file names may be patient IDs
+WITH_VOLUMES = Classes(max_images=2)  # only case-level models read volumes and videos
 
 FilesByName = Mapping[str, Sequence[Path]]
 """Files by normalized name. Images are also listed under their name without the extension."""
@@ -57,50 +59,37 @@ class RowTarget(NamedTuple):
     Attributes:
         image_refs: the images. A named file has frame 0, even if the row selects a frame.
         is_group: whether the row names a folder, patient or study rather than one file.
-        folder: the folder that a refusal names, if it names one.
-        paths: the existing files and folders that a refusal may mean, even if no accepted row lists them.
-        lost_file: the path that a refusal names, if nothing is found for it.
+        problem: why the row cannot be accepted. Any images are then a guess: all that the row may mean.
     """
 
-    image_refs: Sequence[ImageRef]
+    image_refs: Sequence[ImageRef] = ()
     is_group: bool = False
-    folder: Path | None = None
-    paths: Sequence[Path] = ()
-    lost_file: Path | None = None
+    problem: Problem | None = None
 
 
-class ResolvedRows(NamedTuple):
-    """What the rows of a manifest refer to.
-
-    Attributes:
-        targets: the images or the problem of each accepted row.
-        refused: the images that each refusal may mean (see `refusals`). Those of no accepted row may be missing.
-        folder_headers: the DICOM headers in the folders that accepted rows name as their `file`.
-    """
-
-    targets: Sequence[RowTarget | Problem]
-    refused: Sequence[RowTarget]
-    folder_headers: Mapping[Path, DicomInfo]
+NO_TARGET = RowTarget()
+ResolvedRows = tuple[Sequence[RowTarget], Mapping[Path, DicomInfo]]
+"""The targets of the accepted rows and then of the others; and the headers in the folders that accepted rows name."""
 
 
-def target_files(targets: Iterable[RowTarget | Problem]) -> set[Path]:
+def target_files(targets: Iterable[RowTarget]) -> set[Path]:
     """Return the files of all targets."""
-    return {path for target in targets if isinstance(target, RowTarget) for path, _ in target.image_refs}
+    return {path for target in targets for path, _ in target.image_refs}
 
 
 def resolve_ids(
-    names: Sequence[str], refused_names: Sequence[str], root: Path, add_note: Callable[[str], None], classes: Classes
+    names: Sequence[str], others: Sequence[str], root: Path, options: ManifestOptions, add_note: Callable[[str], None]
 ) -> ResolvedRows:
-    """Resolve each patient ID, study ID or folder name to its images, or to a problem.
+    """Resolve each patient ID, study ID or folder name to its images. The `others` have no say in how that is done.
 
     An unresolved name gets NOT_EXPORTED (its row is skipped) if other names resolve, and no header has the same ID with
     different leading zeros or spaces. Otherwise it gets ID_NOT_FOUND, which is an error.
     """
-    all_refs = find_studies(names, root, add_note, classes, refused_names)
+    all_refs = find_studies(names, root, add_note, options.classes, others)
     refs_per_name = all_refs[: len(names)]
     header_ids = set[str]()
     if any(refs_per_name) and not all(refs_per_name):
-        headers = read_headers(list_candidate_files(root, classes)).values()
+        headers = read_headers(list_candidate_files(root, options.classes)).values()
         header_ids = {
             identifier
             for header in headers
@@ -118,28 +107,23 @@ def resolve_ids(
         )
 
     targets = [
-        RowTarget(image_refs, is_group=True) if image_refs else diagnose(name)
+        RowTarget(image_refs, is_group=True) if image_refs else RowTarget(problem=diagnose(name))
         for name, image_refs in zip(names, refs_per_name, strict=True)
     ]
-    return ResolvedRows(targets, [RowTarget(image_refs, is_group=True) for image_refs in all_refs[len(names) :]], {})
+    targets += [
+        RowTarget(image_refs, bool(image_refs), ROUNDED_ID if SCIENTIFIC_NOTATION.fullmatch(name) else None)
+        for name, image_refs in zip(others, all_refs[len(names) :], strict=True)
+    ]
+    return targets, {}
 
 
 def resolve_paths(
-    names: Sequence[str],
-    refused_names: Sequence[str],
-    root: Path,
-    add_note: Callable[[str], None],
-    *,
-    is_relocated: bool,
-    classes: Classes = UNNAMED_CLASSES,
+    names: Sequence[str], others: Sequence[str], root: Path, options: ManifestOptions, add_note: Callable[[str], None]
 ) -> ResolvedRows:
-    """Resolve each path to its image, to all images of its folder, or to a problem.
-
-    Args:
-        is_relocated: whether absolute paths come from another machine, so that `root` replaces their leading folders.
-    """
+    """Resolve each path to its image, or to all images of its folder. The `others` have no say in how that is done."""
+    classes = options.classes
     locator = FileLocator(root, classes)
-    located = locator.locate(names, is_relocated=is_relocated)
+    located = locator.locate(names, is_relocated=bool(options.root))
     named_paths = {path for paths in located for path in paths}
     folders = {
         path: list_candidate_files(path, classes)
@@ -174,12 +158,13 @@ def resolve_paths(
             problem = some_files_missing_problem(len(missing), len(names))
         for index in missing:
             targets[index] = problem
-    return ResolvedRows(targets, locator.locate_refusals(refused_names, target_files(targets)), headers)
+    resolved = [RowTarget(problem=target) if isinstance(target, Problem) else target for target in targets]
+    return [*resolved, *locator.locate_others(others, target_files(resolved))], headers
 
 
 def narrow_to_studies(
-    targets: Sequence[RowTarget | Problem], studies: Sequence[str], headers: Mapping[Path, DicomInfo]
-) -> list[RowTarget | Problem]:
+    targets: Sequence[RowTarget], studies: Sequence[str], headers: Mapping[Path, DicomInfo]
+) -> list[RowTarget]:
     """Narrow each folder target to the study that its row names by UID, accession number or hash.
 
     A folder with a single study matches any study name.
@@ -187,8 +172,8 @@ def narrow_to_studies(
     # By `id(target)`: the images of each study, and whether there are several studies. Many rows may name one folder.
     study_index: dict[int, tuple[Mapping[str, Sequence[ImageRef]], bool]] = {}
 
-    def narrow_target(target: RowTarget | Problem, study: str) -> RowTarget | Problem:
-        if isinstance(target, Problem) or not (target.is_group and study):
+    def narrow_target(target: RowTarget, study: str) -> RowTarget:
+        if target.problem or not (target.is_group and study):
             return target
         if id(target) not in study_index:
             refs_by_study = defaultdict[str, list[ImageRef]](list)
@@ -202,42 +187,9 @@ def narrow_to_studies(
         study_refs = study_refs_by_id.get(study) or study_refs_by_id.get(hash_identifier(study))
         if study_refs:
             return RowTarget(study_refs, is_group=True)
-        return ID_NOT_FOUND if has_several_studies else target
+        return target._replace(problem=ID_NOT_FOUND) if has_several_studies else target
 
     return [narrow_target(target, study) for target, study in zip(targets, studies, strict=True)]
-
-
-def narrow_refusals_to_studies(
-    refused: Sequence[RowTarget], studies: Sequence[str], headers: Mapping[Path, DicomInfo]
-) -> list[RowTarget]:
-    """Narrow each refusal of a folder to the study that it names. If the folder lacks that study, all is refused."""
-
-    @cache
-    def files_by_study(folder: Path) -> Mapping[str, Sequence[ImageRef]]:
-        refs_by_study = defaultdict[str, list[ImageRef]](list)
-        for path, frame in refs_by_folder[folder]:
-            for name in {headers[path].study, headers[path].accession} if path in headers else ():
-                refs_by_study[name].append((path, frame))
-        return refs_by_study
-
-    @cache
-    def unselected_studies(folder: Path) -> set[str]:
-        try:
-            files = [path for path in list_candidate_files(folder) if path not in headers]
-        except OSError:
-            return set()
-        return {name for header in read_headers(files).values() for name in (header.study, header.accession)}
-
-    def narrow(target: RowTarget, study: str) -> RowTarget:
-        if not (target.folder and study):
-            return target
-        names = {study, hash_identifier(study)}
-        study_refs = [image_ref for name in names for image_ref in files_by_study(target.folder).get(name, ())]
-        is_in_folder = study_refs or names & unselected_studies(target.folder)
-        return RowTarget(study_refs, is_group=True) if is_in_folder else target
-
-    refs_by_folder = {target.folder: target.image_refs for target in refused}
-    return [narrow(target, study) for target, study in zip(refused, studies, strict=True)]
 
 
 def _diagnose_missing_files(names: Sequence[str], root: Path, *, is_at_end: bool) -> Problem:
@@ -296,36 +248,35 @@ class FileLocator:
             for files, name in zip(files_per_name, relative_names, strict=True)
         ]
 
-    def locate_refusals(self, names: Sequence[str], files: Iterable[Path]) -> list[RowTarget]:
-        """Return those of `files` that each name may mean, also through links. No folder is walked for that."""
-        if not names:
-            return []
+    def locate_others(self, names: Sequence[str], files: Iterable[Path]) -> list[RowTarget]:
+        """Return all images that each name may mean. One that a link shares with `files` is called as it is there."""
+        if not any(names):
+            return [NO_TARGET] * len(names)
 
         @cache
         def enclosing_folders(folder: Path) -> set[Path]:
             folder = Path(os.path.normpath(folder.absolute()))
-            return {self._real_path(parent) for parent in (folder, *folder.parents)}
+            return {self.real_path(parent) for parent in (folder, *folder.parents)}
 
-        refs_by_file = defaultdict[Path, list[ImageRef]](list)
-        refs_by_folder = defaultdict[Path, list[ImageRef]](list)
+        files_below = defaultdict[Path, list[Path]](list)  # by the real path of each file and folder
         files_by_name = defaultdict[str, list[Path]](list)
         for file in files:
-            image_ref = file, 0
-            real_file = self._real_path(file)
-            refs_by_file[real_file].append(image_ref)
-            for folder in enclosing_folders(file.parent) | enclosing_folders(real_file.parent):
-                refs_by_folder[folder].append(image_ref)
+            real_file = self.real_path(file)
+            for path in (real_file, *(enclosing_folders(file.parent) | enclosing_folders(real_file.parent))):
+                files_below[path].append(file)
             if is_image(file.name, self._classes):
                 files_by_name[fold_case(file.name)].append(file)
 
         @cache
         def resolve(name: str) -> RowTarget:
             paths = [*self.find(name), *self._find_relocated(name), *_best_matches(self._whole_tree, name)]
-            real_paths = {*map(self._real_path, paths or files_by_name.get(fold_case(name), []))}
-            image_refs = [ref for path in real_paths for ref in refs_by_file.get(path) or refs_by_folder.get(path, [])]
-            is_group = any(path in refs_by_folder for path in real_paths)
-            folder = paths[0] if is_group and len(real_paths) == 1 else None
-            return RowTarget(image_refs, is_group, folder, paths, self._root / name if name and not paths else None)
+            by_real_path = {self.real_path(path): path for path in paths or files_by_name.get(fold_case(name), [])}
+            images = {file for path in by_real_path for file in files_below.get(path, ())}
+            for file in chain.from_iterable(map(_list_images, by_real_path.values())):
+                images.update(files_below.get(self.real_path(file), [file]))
+            is_group = any(map(os.path.isdir, by_real_path))
+            problem = AMBIGUOUS_FILE_NAME if len(by_real_path) > 1 or not paths else None
+            return RowTarget([(file, 0) for file in sorted(images)], is_group, problem)
 
         return [resolve(name) for name in names]
 
@@ -354,12 +305,12 @@ class FileLocator:
         parts = name.split("/")
         return next(filter(None, (self.find("/".join(parts[start:])) for start in range(1, len(parts)))), ())
 
-    def _real_path(self, path: Path) -> Path:
+    def real_path(self, path: Path) -> Path:
         """Resolve links and `..`, with one system call for most files."""
         if path not in self._real_paths:
             is_plain = path.name not in ("", "..") and not os.path.islink(path)  # noqa: PTH114  never raises
             self._real_paths[path] = (
-                self._real_path(path.parent) / path.name if is_plain else Path(os.path.realpath(path))
+                self.real_path(path.parent) / path.name if is_plain else Path(os.path.realpath(path))
             )
         return self._real_paths[path]
 
@@ -391,6 +342,14 @@ class FileLocator:
         files = _index_by_name((path for path, is_folder in children if not is_folder), self._classes)
         folders = _index_by_name((path for path, is_folder in children if is_folder), self._classes)
         return files, folders
+
+
+def _list_images(path: Path) -> list[Path]:
+    """List the images of a file or folder, as far as it can be read."""
+    with suppress(OSError):
+        if is_dir(path):
+            return list_candidate_files(path, WITH_VOLUMES)
+    return [path] if is_image(path.name, WITH_VOLUMES) or lacks_extension(path.name) else []
 
 
 def _is_absolute(name: str) -> bool:

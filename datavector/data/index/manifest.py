@@ -13,37 +13,28 @@ Without `file`, a row labels all images of a patient or study, identified as in 
     4711,2026-01-31,melanoma
 
 In this package, `cell_alignment` and `other_sheets` refuse a table that would be read in part, `row_rules` applies
-`data.consent` and `data.select`, `locate_files` resolves the names, `multilabel` parses findings, and `subgroups` reads
-sex, age and device.
+`data.consent` and `data.select`, `multilabel` parses findings, and `subgroups` reads sex, age and device. Next,
+`manifest_rows` finds the images and patients of the parsed rows.
 """
 
 import csv
 import io
-import logging
 import os
 import re
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence, Set
-from dataclasses import replace
-from itertools import compress
 from pathlib import Path
 from typing import NamedTuple
-from unicodedata import normalize
 
-from datavector.data.index.body_sides import RowSides, check_sides
 from datavector.data.index.cell_alignment import require_aligned, require_complete
-from datavector.data.index.dicom_headers import read_headers
 from datavector.data.index.group_columns import choose_patient_column
-from datavector.data.index.locate_files import RowTarget, narrow_to_studies, resolve_ids, resolve_paths, target_files
 from datavector.data.index.multilabel import (
     MARKS,
-    NO_FINDING_ALIASES,
     PRESENT,
     UNCERTAIN,
     AddNote,
     Annotation,
     CellTexts,
-    LabelCollector,
     LabelFormat,
     NumberedRows,
     Row,
@@ -51,12 +42,10 @@ from datavector.data.index.multilabel import (
     is_finding_column,
 )
 from datavector.data.index.other_sheets import Telltales, reject_unread_sheets
-from datavector.data.index.patient_ids import PATIENT_FOLDER, find_patient_ids
-from datavector.data.index.refusals import FRAME_NUMBER, Refusals, collect_refusals
-from datavector.data.index.refusing_patients import AcceptedFile, RefusingPatients, RefusingRow, find_objectors_rows
 from datavector.data.index.row_rules import (
-    JudgedRows,
     Rule,
+    Table,
+    TableRow,
     column_rules,
     is_data,
     judge_rows,
@@ -64,44 +53,23 @@ from datavector.data.index.row_rules import (
     visible_header,
 )
 from datavector.data.index.spreadsheet import SNIFF_ROWS, CellRows, ErrorCell, Sheet, cell_text, read_sheets
-from datavector.data.index.study_dates import narrow_to_dates
-from datavector.data.index.study_lookup import SCIENTIFIC_NOTATION
 from datavector.data.index.subgroups import (
-    Subgroups,
-    describe_unread_cells,
     find_subgroup_columns,
     label_column_candidates,
-    make_subgroup_reader,
 )
 from datavector.data.input_errors import (
-    CONFLICTING_IMAGE_ROWS,
-    CONFLICTING_STUDY_ROWS,
-    EMPTY_FILE_CELL,
-    FRAME_WITHOUT_FILE,
-    HIDDEN_ROW,
-    INVALID_FRAME,
-    INVALID_SPLIT,
     MISSING_LABEL,
-    NOT_EXPORTED,
     NOT_ONE_HOT,
-    ROUNDED_ID,
-    Problem,
-    WarningNote,
     format_rows,
     invalid_mark_problem,
-    raise_row_problems,
 )
-from datavector.data.io.dicom import DicomInfo
 from datavector.data.io.formats import IMAGE_EXTENSIONS, VOLUME_EXTENSIONS, supported_extensions
-from datavector.data.patient_identity import hash_identifier
-from datavector.data.records import OTHER_LABELS_KEY, SPLIT_ALIASES, ImageRecord, ManifestOptions
+from datavector.data.records import OTHER_LABELS_KEY, ImageRecord, ManifestOptions
 from datavector.errors import DataError, UnreadableData, UsageError
 from datavector.labels import LABEL_SEPARATOR
 from datavector.utils.console import format_count, format_list
 from datavector.utils.fs import atomic_write
-from datavector.utils.names import are_labels_redacted, normalize_label, normalize_name, normalize_patient_id
-
-logger = logging.getLogger(__name__)
+from datavector.utils.names import are_labels_redacted, normalize_label, normalize_name
 
 COLUMN_ALIASES: Mapping[str, tuple[str, ...]] = {  # each standard column, and the header names that are accepted for it
     "file": (
@@ -144,12 +112,7 @@ LAYOUTS_TO_CONVERT = (  # public datasets without one row per image: a telltale 
         "write one row per eye: Left-Fundus with Left-Diagnostic Keywords as its label, and the right one likewise",
     ),
 )
-MAX_NOT_EXPORTED_FRACTION = 0.2  # if more of the listed patients have no files, a drive may be unmounted
-LONG_NUMBER = re.compile(r"\d{16,}")  # spreadsheets keep 15 digits of such a number, and zero the rest
-MIN_NAMED_PATIENT_FOLDERS = 10  # fewer folders without a number may be `patient_photos` and `patient_scans`
 
-RecordsWithRows = Sequence[tuple[ImageRecord, Row]]
-"""Records, each with its manifest row."""
 ErrorCells = Mapping[str, Sequence[ErrorCell]]
 """The cells with error values, by the name of their column."""
 
@@ -180,296 +143,21 @@ def write_manifest(path: Path, records: Iterable[ImageRecord], *, folder: Path) 
         file.write(text.getvalue().encode())
 
 
-def read_manifest(path: Path, options: ManifestOptions, add_note: AddNote = logger.info) -> RecordsWithRows:
-    """Read a manifest's records with their rows, in file order. Duplicate rows count once.
-
-    Single labels are returned as the manifest spells them; findings are already mapped to classes. All invalid rows
-    are reported in one error.
-
-    Args:
-        add_note: receives messages about skipped rows and unknown findings.
-    """
-    rows, _ = read_sheet(path, find_manifest_sheet(path, options, add_note), options, add_note)
-    return rows
-
-
-def read_sheet(
-    path: Path, sheet: ManifestSheet, options: ManifestOptions, add_note: AddNote
-) -> tuple[RecordsWithRows, Refusals]:
-    """Do the work of `read_manifest` for the sheet that `find_manifest_sheet` has returned, and tell who refuses."""
-    location, header, judged, hidden_rows, columns, label_format, error_cells = sheet
-    numbered_rows = judged.accepted
-    root = options.root or path.parent
-    read_subgroups = make_subgroup_reader(location, header, options.subgroup_columns)
-    collector = LabelCollector(label_format)
-    names: Sequence[str] = [row[columns["file"] or columns["study"]] for _, row in numbered_rows]
-    stated = dict(zip(dict(judged.all), _stated_patients([row for _, row in judged.all], columns), strict=True))
-    objectors_rows = find_objectors_rows(stated, judged.objections)
-    refused_rows = judged.refused_with(objectors_rows)
-    refused_names = [row[columns["file"] or columns["study"]] for _, row in refused_rows]
-    try:
-        if columns["file"]:
-            resolved = resolve_paths(
-                names, refused_names, root, add_note, is_relocated=bool(options.root), classes=options.classes
-            )
-        else:
-            resolved = resolve_ids(names, refused_names, root, add_note, options.classes)
-    except OSError as error:
-        raise UnreadableData(
-            f"a folder of the manifest's images cannot be listed ({error.strerror})",
-            remedy="give the user that runs DataVector permission to read it",
-        ) from error
-    targets = resolved.targets
-    headers = resolved.folder_headers
-    if options.classes.is_case_level or not columns["file"]:
-        headers = read_headers(target_files(targets))
-    refusals = collect_refusals(judged, resolved, columns, headers)
-    if options.classes.is_case_level and columns["file"]:
-        targets = narrow_to_studies(targets, [cell_text(row, columns["case"]) for _, row in numbered_rows], headers)
-    if not columns["file"] or (columns["date"] and headers):
-        _reject_error_cells(location, error_cells, {columns["date"]})
-        targets = narrow_to_dates(
-            names, targets, [cell_text(row, columns["date"]) for _, row in numbered_rows], headers, add_note
-        )
-        numbered_rows, names, targets = _drop_not_exported(numbered_rows, names, targets, add_note)
-    patients = patient_ids_of_rows([row for _, row in numbered_rows], names, targets, columns)
-    studies = [cell_text(row, columns["case"]) for _, row in numbered_rows]
-    if judged.refused:
-        accepted_files = [
-            AcceptedFile(file, stated[number] or patient)
-            for (number, _), target, patient in zip(numbered_rows, targets, patients, strict=True)
-            for file in target_files([target])
-        ]
-        refused_targets = dict(zip(dict(refused_rows), resolved.refused, strict=True))
-        refusals.add_patients(_find_refusing_patients(sheet, stated, accepted_files, refused_targets))
-    rounded_ids = _find_rounded_ids(patients if columns["file"] else [*patients, *names]) | _find_rounded_ids(studies)
-    problems = _check_patient_rows(sheet)
-    row_sides = []
-    for (row_number, row), name, target, patient, study in zip(
-        numbered_rows, names, targets, patients, studies, strict=True
-    ):
-        records_or_problem = _row_records(row, target, columns, patient, read_subgroups(row))
-        if row_number in hidden_rows:
-            records_or_problem = HIDDEN_ROW
-        elif rounded_ids & {patient, name, study}:
-            records_or_problem = ROUNDED_ID
-        if (
-            options.classes.is_case_level
-            and isinstance(target, RowTarget)
-            and not isinstance(records_or_problem, Problem)
-        ):
-            fallback_study = name if target.is_group else cell_text(row, columns["lesion"])
-            records_or_problem = [
-                _with_study(record, fallback_study, study, headers.get(record.path)) for record in records_or_problem
-            ]
-        if not isinstance(records_or_problem, Problem):
-            reader = row.get(columns["reader"], "") if options.classes.is_multilabel else ""
-            records = refusals.apply(row_number, records_or_problem)
-            if len(records) > 1:
-                row_sides.append(RowSides.of(row_number, row, records, headers))
-            disputed = next((record for record in records if not collector.add(row_number, record, row, reader)), None)
-            if disputed is None:
-                continue
-            records_or_problem = (
-                CONFLICTING_STUDY_ROWS if isinstance(target, RowTarget) and target.is_group else CONFLICTING_IMAGE_ROWS
-            )
-            if row_number not in objectors_rows:
-                problems[records_or_problem].append(collector.earlier_row(disputed, reader))
-        if row_number not in objectors_rows:
-            problems[records_or_problem].append(row_number)
-    labelled_rows = collector.labelled_rows(location, options, problems, add_note)
-    looks_multilabel = bool(columns["reader"] or set(map(normalize_name, header)) & {*NO_FINDING_ALIASES})
-    needs_multilabel_hint = looks_multilabel and not options.classes.is_multilabel
-    reported: dict[Problem, list[int]] = {}
-    for problem, row_numbers in problems.items():
-        if needs_multilabel_hint and problem in (NOT_ONE_HOT, CONFLICTING_IMAGE_ROWS):
-            reported[replace(problem, remedy=SINGLE_LABEL_REMEDY)] = row_numbers
-        else:
-            reported[problem] = row_numbers
-    raise_row_problems(location, reported)
-    refusals.report(location, add_note, has_images_left=bool(labelled_rows))
-    _add_patient_notes([] if options.classes.is_case_level else targets, patients, add_note)
-    check_sides(location, row_sides, columns["label"], add_note, is_case_level=options.classes.is_case_level)
-    for note in describe_unread_cells(location, header, options.subgroup_columns, [row for _, row in numbered_rows]):
-        add_note(note)
-    return labelled_rows, refusals
-
-
-def _find_refusing_patients(
-    sheet: ManifestSheet, stated: Mapping[int, str], accepted: Sequence[AcceptedFile], targets: Mapping[int, RowTarget]
-) -> RefusingPatients:
-    """Raise UnreadableData for an objection whose patient cannot be told.
-
-    Args:
-        stated: each row's patient by the manifest's columns.
-        targets: of the refusals and the objectors' other rows, by their numbers.
-    """
-    columns = sheet.columns
-    name_column = columns["file"] or columns["study"]
-    subjects = {
-        number: (cell_text(row, name_column), cell_text(row, columns["case"])) for number, row in sheet.rows.all
-    }
-    patient_ids = {cell_text(row, columns["group"]) for _, row in sheet.rows.all}  # `stated` also has lesions
-    ids_by_subject = defaultdict[tuple[str, str], set[str]](set)
-    for number, (name, study) in subjects.items():
-        if name:
-            ids_by_subject[name, study].add(stated[number])
-    rows = []
-    for number, target in targets.items():
-        patient = stated[number] if stated[number] in patient_ids else ""
-        other_ids = set() if patient else ids_by_subject[subjects[number]] & patient_ids
-        rows.append(RefusingRow(number, patient, *subjects[number], target, other_ids))
-    patients = RefusingPatients(accepted, rows, sheet.rows.objections)
-    patients.require_known(sheet.location)
-    return patients
-
-
-def _check_patient_rows(sheet: ManifestSheet) -> defaultdict[Problem, list[int]]:
-    """Find the rows that must not pass their yes on: hidden ones, and those that mark a class in its own column."""
-    problems = defaultdict[Problem, list[int]](list)
-    for number, row in sheet.rows.patient_rows:
-        if number in sheet.hidden_rows:
-            problems[HIDDEN_ROW].append(number)
-        elif any(cell_text(row, column) for column in sheet.label_format.columns):
-            problems[EMPTY_FILE_CELL].append(number)
-    return problems
-
-
-def _drop_not_exported(
-    numbered_rows: NumberedRows, names: Sequence[str], targets: Sequence[RowTarget | Problem], add_note: AddNote
-) -> tuple[NumberedRows, Sequence[str], Sequence[RowTarget | Problem]]:
-    """Drop the rows of patients and studies that have no files, as when they were not exported from the PACS."""
-    is_exported = [target is not NOT_EXPORTED for target in targets]
-    if all(is_exported):
-        return numbered_rows, names, targets
-    add_note(
-        f"{format_count(is_exported.count(False), 'row')} left out, whose patient or study is not among the files."
-    )
-    distinct_names = set(names)
-    missing_names = distinct_names - {name for name, is_present in zip(names, is_exported, strict=True) if is_present}
-    if len(missing_names) > MAX_NOT_EXPORTED_FRACTION * len(distinct_names):
-        text = (
-            f"{len(missing_names):,} of {len(distinct_names):,} patients or studies in the manifest have no files: "
-            "check that all drives are mounted, and the export is complete."
-        )
-        add_note(WarningNote(text))
-    return (
-        list(compress(numbered_rows, is_exported)),
-        list(compress(names, is_exported)),
-        list(compress(targets, is_exported)),
-    )
-
-
-def patient_ids_of_rows(
-    rows: Sequence[Row],
-    names: Sequence[str],
-    targets: Sequence[RowTarget | Problem],
-    columns: Mapping[str, str],
-) -> list[str]:
-    """Return each row's patient: from its column, else from its path, else the name of its folder or study.
-
-    Neither path nor name is used if the DICOM headers identify the patients of all such rows:
-    `datavector.data.index.loader` then fills them in.
-    """
-    patients = _stated_patients(rows, columns)
-    folders = _patient_folders(names)
-    targets_without_patient = {
-        index: target
-        for index, target in enumerate(targets)
-        if isinstance(target, RowTarget) and (folders[index] or target.is_group) and not patients[index]
-    }
-    files = {path for target in targets_without_patient.values() for path, _ in target.image_refs}
-    if files - find_patient_ids(read_headers(files)).keys():
-        patients = [
-            (folders[index] or names[index]) if index in targets_without_patient else patient
-            for index, patient in enumerate(patients)
-        ]
-    return patients
-
-
-def _stated_patients(rows: Sequence[Row], columns: Mapping[str, str]) -> list[str]:
-    """Return each row's patient from its column, else that of its lesion, else the lesion, else ""."""
-    pairs = [(cell_text(row, columns["lesion"]), cell_text(row, columns["group"])) for row in rows]
-    patient_by_lesion = {lesion: patient for lesion, patient in pairs if lesion and patient}
-    return [patient or patient_by_lesion.get(lesion, lesion) for lesion, patient in pairs]
-
-
-def _patient_folders(names: Sequence[str]) -> list[str]:
-    """Return the folder in each path that names a patient, or ""."""
-    matches = [PATIENT_FOLDER.findall(name) or [""] for name in names]
-    outermost, innermost = ([folders[position] for folders in matches] for position in (0, -1))
-    patients = max(outermost, innermost, key=lambda folders: len(set(folders)))
-    distinct = set(patients) - {""}
-    minimum = 2 if all(patient[-1].isdigit() for patient in distinct) else MIN_NAMED_PATIENT_FOLDERS
-    return patients if len(distinct) >= minimum else [""] * len(names)
-
-
-def _row_records(
-    row: Row, target: RowTarget | Problem, columns: Mapping[str, str], patient: str, subgroups: Subgroups
-) -> Sequence[ImageRecord] | Problem:
-    """Return a row's unlabelled records, or its problem."""
-    if isinstance(target, Problem):
-        return target
-    split = cell_text(row, columns["split"])
-    frame = cell_text(row, columns["frame"])
-    if split and split.lower() not in SPLIT_ALIASES:
-        return INVALID_SPLIT
-    if frame and target.is_group:
-        return FRAME_WITHOUT_FILE
-    if frame and not FRAME_NUMBER.fullmatch(frame):
-        return INVALID_FRAME
-    split = SPLIT_ALIASES[split.lower()] if split else ""
-    selected_frame = int(frame or 0)
-    return [
-        ImageRecord(file, (), split, patient, number or selected_frame, subgroups) for file, number in target.image_refs
-    ]
-
-
-def _with_study(record: ImageRecord, fallback: str, study: str, header: DicomInfo | None) -> ImageRecord:
-    """Give a record the study from its row, else from its header, else `fallback` (the row's folder or patient)."""
-    if header and (not study or header.study in (study, hash_identifier(study))):
-        study = header.study
-    return replace(record, study=study or fallback)
-
-
-def _add_patient_notes(targets: Sequence[RowTarget | Problem], patients: Sequence[str], add_note: AddNote) -> None:
-    if multi_file_targets := [target for target in targets if isinstance(target, RowTarget) and target.is_group]:
-        image_count = format_count(sum(len(target.image_refs) for target in multi_file_targets), "image")
-        row_count = format_count(len(multi_file_targets), "row")
-        add_note(f"{row_count} for patients, studies or folders: the labels count for all their {image_count}.")
-    spellings = Counter(
-        normalize_patient_id(patient) for patient in {normalize("NFKC", patient) for patient in patients} - {""}
-    )
-    if ambiguous_count := sum(count > 1 for count in spellings.values()):
-        add_note(
-            f"{format_count(ambiguous_count, 'patient seems', 'patients seem')} to be written in several ways, such "
-            "as 0012 and 12, or P-1 and p 1. Each way counts as a separate patient."
-        )
-
-
-def _find_rounded_ids(identifiers: Iterable[str]) -> Set[str]:
-    """Find IDs that a spreadsheet has rounded: `1,23E+05`, or 15 digits followed by zeros in all long IDs."""
-    counts = Counter(identifiers)
-    long_counts = {number: count for number, count in counts.items() if LONG_NUMBER.fullmatch(number)}
-    are_mostly_long = 2 * sum(long_counts.values()) > counts.total() > 1  # a few hashes may consist of digits only
-    are_rounded = are_mostly_long and not any(number[15:].strip("0") for number in long_counts)
-    return {number for number in counts if SCIENTIFIC_NOTATION.fullmatch(number)} | (
-        long_counts.keys() if are_rounded else set()
-    )
-
-
 class ManifestSheet(NamedTuple):
     """The sheet that holds the manifest, parsed.
 
     Attributes:
         location: the file and sheet name, for messages.
+        root: the folder that its paths are relative to, and in which its patients and studies are looked up.
         hidden_rows: the numbers of the rows that are hidden in the spreadsheet.
         columns: maps each standard column to its name in the header.
     """
 
     location: str
+    root: Path
     header: Sequence[str]
-    rows: JudgedRows
+    table: Table
+    accepted: Sequence[TableRow]
     hidden_rows: Set[int]
     columns: Mapping[str, str]
     label_format: LabelFormat
@@ -500,7 +188,7 @@ def find_manifest_sheet(path: Path, options: ManifestOptions, add_note: AddNote)
         notes = [f"Of several sheets {sheet.name!r} is read."] if sheet.name else []
         location = f"{path}, sheet {sheet.name!r}" if sheet.name else f"{path}"
         try:
-            manifest = _parse_sheet(location, sheet, options, notes.append)
+            manifest = _parse_sheet(location, options.root or path.parent, sheet, options, notes.append)
         except _NotAManifest as error:
             errors.append(error)
             continue
@@ -521,7 +209,7 @@ def _telltales(sheet: ManifestSheet, options: ManifestOptions) -> Telltales:
     return Telltales(
         id_columns={*map(normalize_name, id_names)},
         label_columns={*map(normalize_name, label_names)},
-        ids={cell_text(row, column) for _, row in sheet.rows.all for column in id_columns},
+        ids={cell_text(row.cells, column) for row in sheet.table.values() for column in id_columns},
     )
 
 
@@ -532,7 +220,7 @@ def _id_columns(header: Sequence[str], columns: Mapping[str, str], options: Mani
     return {*(columns[key] for key in ("file", "study", "group", "lesion")), *studies} - {""}
 
 
-def _parse_sheet(location: str, sheet: Sheet, options: ManifestOptions, add_note: AddNote) -> ManifestSheet:
+def _parse_sheet(location: str, root: Path, sheet: Sheet, options: ManifestOptions, add_note: AddNote) -> ManifestSheet:
     full_header, cell_rows, header_number = _split_header(sheet, options)
     header = visible_header(full_header, options)
     numbered_rows, conflicting_names, error_cells = _name_cells(sheet, header, cell_rows, header_number)
@@ -555,9 +243,10 @@ def _parse_sheet(location: str, sheet: Sheet, options: ManifestOptions, add_note
         for column, cells in error_cells.items()
     }
     ignored = {columns["date"] if columns["file"] else "", "" if options.classes.is_multilabel else columns["reader"]}
-    _reject_error_cells(location, error_cells, ({*columns.values()} - ignored) | {rule.column for rule in rules})
-    judged = judge_rows(location, numbered_rows, rules, columns, add_note)
-    numbered_rows = judged.accepted
+    reject_error_cells(location, error_cells, ({*columns.values()} - ignored) | {rule.column for rule in rules})
+    table = judge_rows(location, numbered_rows, rules, columns, add_note)
+    accepted = [row for row in table.values() if row.is_accepted]
+    numbered_rows = [(row.number, row.cells) for row in accepted]
     if not numbered_rows:
         raise _NotAManifest(f"{location} lists no image", remedy="add a row file,label for each image")
     label_format: LabelFormat | None
@@ -574,8 +263,8 @@ def _parse_sheet(location: str, sheet: Sheet, options: ManifestOptions, add_note
     data_cells = [(number, cells) for number, cells in cell_rows if number in data_numbers]
     require_complete(location, full_header, data_cells, rules, sheet.delimiter, {*findings} - {""})
     subgroup_columns = find_subgroup_columns(location, header, options.subgroup_columns).values()
-    _reject_error_cells(location, error_cells, {*label_format.columns, *subgroup_columns})
-    return ManifestSheet(location, header, judged, sheet.hidden_rows, columns, label_format, error_cells)
+    reject_error_cells(location, error_cells, {*label_format.columns, *subgroup_columns})
+    return ManifestSheet(location, root, header, table, accepted, sheet.hidden_rows, columns, label_format, error_cells)
 
 
 def _drop_rows_without_data(
@@ -596,7 +285,7 @@ def _drop_rows_without_data(
     return [(number, row) for number, row in rows if number in numbers]
 
 
-def _reject_error_cells(location: str, error_cells: ErrorCells, columns: Collection[str]) -> None:
+def reject_error_cells(location: str, error_cells: ErrorCells, columns: Collection[str]) -> None:
     """Raise UnreadableData for error cells in these columns. Read as empty, they could mean consent or no finding."""
     for column, cells in error_cells.items():
         if cells and column in columns:

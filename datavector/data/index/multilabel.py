@@ -13,7 +13,6 @@ A mark is the value of a finding's cell: 1 (present), 0 (absent), -1 (uncertain)
 import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence, Set
-from dataclasses import replace
 from difflib import SequenceMatcher
 from functools import cache
 from itertools import product
@@ -23,7 +22,14 @@ from typing import NamedTuple
 
 from datavector.data.index.subgroups import label_column_candidates
 from datavector.data.input_errors import NORMAL_WITH_FINDING, Problem, invalid_mark_problem
-from datavector.data.records import MAX_LABELS_IN_MESSAGE, OTHER_LABELS_KEY, CellMeaning, ImageRecord, ManifestOptions
+from datavector.data.records import (
+    MAX_LABELS_IN_MESSAGE,
+    OTHER_LABELS_KEY,
+    CellMeaning,
+    ImageRecord,
+    ImageRef,
+    ManifestOptions,
+)
 from datavector.errors import DataError, UsageError
 from datavector.labels import NEGATIVE_PREFIX
 from datavector.utils.console import format_count, format_list
@@ -410,12 +416,12 @@ def _require_findings(source: Path | str, label_format: LabelFormat, options: Ma
     )
 
 
-def label_folders(source: Path, records: Sequence[ImageRecord], options: ManifestOptions) -> list[ImageRecord]:
-    """Convert folder labels to multi-label ones. Each class folder marks one finding as present.
+def label_folders(source: Path, folders: Iterable[str], options: ManifestOptions) -> dict[str, tuple[str, ...]]:
+    """Return the multi-label classes of each class folder, which marks one finding as present.
 
     Findings in `ManifestOptions.annotated_findings` are absent in the other folders. All others are unknown there.
     """
-    names = map_finding_names({record.label for record in records}, options)
+    names = map_finding_names(folders, options)
     label_format = FindingList("label", [(0, {"label": name}) for name in names], options, is_complete=False)
     _require_findings(source, label_format, options)
     labels = {}
@@ -424,7 +430,7 @@ def label_folders(source: Path, records: Sequence[ImageRecord], options: Manifes
         labels[name] = _to_classes(annotation.presence)
         if not labels[name] and finding in label_format.ignored:
             labels[name] = (name,)  # not a finding: `require_known_labels` rejects it later
-    return [replace(record, labels=labels[record.label]) for record in records if labels[record.label]]
+    return labels
 
 
 def _to_classes(presence: Mapping[str, bool]) -> tuple[str, ...]:
@@ -437,32 +443,24 @@ class LabelCollector:
 
     def __init__(self, label_format: LabelFormat) -> None:
         self._format = label_format
-        # By (file, frame): the image's first record and row, and each reader's label cells with their first row number.
-        self._images: dict[tuple[Path, int], tuple[ImageRecord, Row, dict[str, tuple[CellTexts, int]]]] = {}
+        # Each image's first record, and each reader's label cells with their first row number.
+        self._images: dict[ImageRef, tuple[ImageRecord, dict[str, tuple[CellTexts, int]]]] = {}
 
-    def add(self, row_number: int, record: ImageRecord, row: Row, reader: str) -> bool:
-        """Add a row with its unlabelled record. Return False if it contradicts an earlier row for the image."""
+    def add(self, row_number: int, record: ImageRecord, row: Row, reader: str) -> int:
+        """Add a row with its record. Return the number of an earlier row for the image that it contradicts, or 0."""
         values = self._format.values(row)
-        first_record, _, by_reader = self._images.setdefault((record.path, record.frame), (record, row, {}))
+        first, by_reader = self._images.setdefault((record.path, record.frame), (record, {}))
         previous_values, first_row_number = by_reader.get(reader, (values, row_number))
-        if first_record is not record and (first_record != record or first_record.study != record.study):
-            return False
-        if previous_values != values:
-            if not self._format.merges_rows:
-                return False
-            values = previous_values + values
-        by_reader[reader] = (values, first_row_number)
-        return True
+        is_same = (first.split, first.group, first.study) == (record.split, record.group, record.study)
+        if not is_same or not (previous_values == values or self._format.merges_rows):
+            return (by_reader.get(reader) or next(iter(by_reader.values())))[1]
+        by_reader[reader] = (values if previous_values == values else previous_values + values, first_row_number)
+        return 0
 
-    def earlier_row(self, record: ImageRecord, reader: str) -> int:
-        """Return the number of the row that `add` has found to be contradicted."""
-        *_, by_reader = self._images[record.path, record.frame]
-        return (by_reader.get(reader) or next(iter(by_reader.values())))[1]
-
-    def labelled_rows(
+    def labels(
         self, location: str, options: ManifestOptions, problems: defaultdict[Problem, list[int]], add_note: AddNote
-    ) -> list[tuple[ImageRecord, Row]]:
-        """Return the labelled record and first row of each image that has at least one known finding.
+    ) -> dict[ImageRef, tuple[str, ...]]:
+        """Return each image's labels; none if no finding is known.
 
         Args:
             problems: the row numbers of each problem so far. Problems with labels are added to it.
@@ -471,7 +469,7 @@ class LabelCollector:
         """
         order = {name: position for position, name in enumerate(options.findings or sorted(self._format.findings))}
         samples_by_flag = defaultdict[str, set[object]](set)
-        labelled = []
+        labelled = {}
         is_case_level = options.classes.is_case_level
 
         @cache
@@ -499,23 +497,21 @@ class LabelCollector:
             raised_flags = [flag for flag, is_raised in flags.items() if is_raised]
             return labels, raised_flags, reader_problems if any(reader_problems) else ()
 
-        for record, row, readers in self._images.values():
+        for image_ref, (record, readers) in self._images.items():
             labels, flags, reader_problems = combine_readers(tuple([values for values, _ in readers.values()]))
             is_case = is_case_level and record.study
             for flag in flags:
-                samples_by_flag[flag].add((record.group, record.study) if is_case else (record.path, record.frame))
+                samples_by_flag[flag].add((record.group, record.study) if is_case else image_ref)
             for (_, row_number), problem in zip(readers.values(), reader_problems, strict=False):
                 if problem:
                     problems[problem].append(row_number)
-            if labels:
-                other_fields = record.split, record.group, record.frame, record.subgroups, record.study
-                labelled.append((ImageRecord(record.path, labels, *other_fields), row))
+            labelled[image_ref] = labels
         counts = Counter({name: len(samples) for name, samples in samples_by_flag.items()})
         if not problems:
             _require_cell_meanings(location, options, counts, self._format.blank_words)
             # If every image has exactly one finding, the manifest is probably single-label, and unlisted findings may
             # not be absent.
-            if self._format.assumes_complete and labelled and not counts["not one finding"]:
+            if self._format.assumes_complete and any(labelled.values()) and not counts["not one finding"]:
                 raise DataError(
                     f"{location} names one finding of each image, and never 'No Finding', while images of this base "
                     "model may show several",

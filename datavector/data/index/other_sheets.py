@@ -9,9 +9,9 @@ from collections.abc import Iterable, Set
 from pathlib import Path
 from typing import NamedTuple
 
-from datavector.data.index.refusing_patients import spelling_keys
 from datavector.data.index.row_rules import speaks_of_consent
 from datavector.data.index.spreadsheet import IGNORE_SHEET, SNIFF_ROWS, Sheet
+from datavector.data.patient_identity import id_keys
 from datavector.data.records import ManifestOptions
 from datavector.errors import DataError
 from datavector.utils.names import normalize_name
@@ -60,5 +60,5 @@ def _describe_content(sheet: Sheet, telltales: Telltales, options: ManifestOptio
 
 
 def _names_any(sheet: Sheet, ids: Set[str]) -> bool:
-    keys = {key for text in ids for key in spelling_keys(text)}
-    return any(spelling_keys(cell) & keys for _, cells in sheet.rows for cell in cells)
+    keys = {key for text in ids for key in id_keys(text)}
+    return any(id_keys(cell) & keys for _, cells in sheet.rows for cell in cells)

@@ -8,16 +8,19 @@ A placeholder is an ID that an anonymiser wrote into the files of many people.
 
 import re
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import replace
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
+from unicodedata import normalize
 
+from datavector.data.index.dicom_headers import read_headers
+from datavector.data.index.rows import IndexRow, in_use
 from datavector.data.io.dicom import DicomInfo
 from datavector.data.io.formats import RASTER_EXTENSIONS, extension
+from datavector.data.patient_identity import connect, id_keys
 from datavector.data.records import ImageRecord
 
-PATIENT_FOLDER = re.compile(r"(?<![^/\\])patient(?!s[\W\d_]) ?[\w-]+(?=[/\\])", re.IGNORECASE)  # as in CheXpert's paths
+HASHED_ID = re.compile(r"[0-9a-f]{16}")  # as the index, and a manifest that `check` writes, has a DICOM PatientID
 MIN_PEOPLE_FOR_SHARED_ID = 3  # an ID or folder with this many birth dates is not one patient; two may be a correction
 MIN_PLACEHOLDER_STUDIES = 20  # an ID on most files is a placeholder if it has this many studies
 MAX_NON_PATIENT_FOLDERS = 5  # so few folders, each with several PatientIDs and labels, do not stand for patients
@@ -70,9 +73,48 @@ def find_owners(headers: Mapping[Path, DicomInfo]) -> dict[Path, Owner]:
     return {path: Owner(patient, is_patient=True) for path, patient in patients.items()} | studies
 
 
-def with_dicom_persons(records: Sequence[ImageRecord], headers: Mapping[Path, DicomInfo]) -> list[ImageRecord]:
+def header_keys(header: DicomInfo, *, joins: bool) -> Sequence[str]:
+    """Return the `id_keys` of a header's PatientID."""
+    return header.patient_keys if joins else [header.patient]
+
+
+def identify_patients(rows: Sequence[IndexRow], *, in_folders: bool, joins: bool) -> None:
+    """Fill in each row's patient: its ID, the keys of that ID, and the joint ID of all IDs that share a key.
+
+    Args:
+        in_folders: whether the IDs are folder names, which may stand for patients, studies, days, views or sides.
+            For a manifest, headers only fill in empty patient cells.
+        joins: `data.join_similar_ids`.
+    """
+    for row in rows:
+        if not row.record.group.isascii():  # differently typed accents and digits are equal
+            row.change(group=normalize("NFKC", row.record.group))
+    images = [row for row in rows if row.has_image]
+    needs_headers = in_folders or any(not row.record.group or HASHED_ID.fullmatch(row.record.group) for row in images)
+    headers = read_headers(row.record.path for row in images if needs_headers)
+    # The rows in use come last, and alone: what is left out must not change their IDs, and so their splits.
+    parts = (images, in_use(images)) if any(row.reason for row in images) else (images,)
+    for part, ids in [(part, _find_ids(part, headers, in_folders=in_folders)) for part in parts]:
+        for row, patient_id in zip(part, ids, strict=True):
+            row.change(group=patient_id)
+
+    keys = {patient_id: id_keys(patient_id, joins=joins) for patient_id in {row.record.group for row in rows}}
+    for header in {header.patient: header for header in headers.values()}.values():
+        if header.patient and header.patient in keys:
+            keys[header.patient] |= {*header_keys(header, joins=joins)}
+    ids_by_key = defaultdict[str, list[str]](list)
+    for patient_id in keys:
+        for key in keys[patient_id]:
+            ids_by_key[key].append(patient_id)
+    joint_ids = connect(ids_by_key.values())
+    for row in rows:
+        row.keys = keys[row.record.group]
+        row.change(joint_id=joint_ids.get(row.record.group, ""))
+
+
+def set_dicom_persons(rows: Sequence[IndexRow], headers: Mapping[Path, DicomInfo]) -> None:
     """Set `dicom_person`. Spellings such as 0012 and 12 are one person, unless the birth date or the sex differs."""
-    headers = {record.path: headers[record.path] for record in records if record.path in headers}
+    headers = {row.record.path: headers[row.record.path] for row in rows if row.record.path in headers}
     names = {
         path: (owner.is_patient and headers[path].normalized_patient) or owner.name
         for path, owner in find_owners(headers).items()
@@ -80,31 +122,22 @@ def with_dicom_persons(records: Sequence[ImageRecord], headers: Mapping[Path, Di
     births = defaultdict[str, set[str]](set)
     for path, name in names.items():
         births[name] |= {headers[path].birth_sex_hash} - {""}
-    persons = {
-        path: name + (headers[path].birth_sex_hash if len(births[name]) > 1 else "") for path, name in names.items()
-    }
-    return [
-        replace(record, dicom_person=persons[record.path]) if record.path in persons else record for record in records
-    ]
+    for row in rows:
+        if name := names.get(row.record.path, ""):
+            row.change(dicom_person=name + (headers[row.record.path].birth_sex_hash if len(births[name]) > 1 else ""))
 
 
-def assign_patients(
-    records: Sequence[ImageRecord], headers: Mapping[Path, DicomInfo], *, in_folders: bool
-) -> list[ImageRecord]:
-    """Give records the patient from their DICOM header, where that is more informative than their group.
-
-    Args:
-        in_folders: whether the groups are folder names, which may stand for patients, studies, days, views or sides.
-            For a manifest, headers only fill in empty patient cells.
-    """
+def _find_ids(rows: Sequence[IndexRow], headers: Mapping[Path, DicomInfo], *, in_folders: bool) -> list[str]:
+    """Return each row's ID: from its DICOM header, where that is more informative than the listed one."""
+    records = [row.record for row in rows]
     headers = {record.path: headers[record.path] for record in records if record.path in headers}
     owners = find_owners(headers)
-    if not owners:
-        return list(records)
-    return _assign_in_folders(records, headers, owners) if in_folders else _assign_in_manifest(records, owners)
+    if in_folders and owners:
+        return _assign_in_folders(records, headers, owners)
+    return _assign_in_manifest(records, owners)
 
 
-def _assign_in_manifest(records: Sequence[ImageRecord], owners: Mapping[Path, Owner]) -> list[ImageRecord]:
+def _assign_in_manifest(records: Sequence[ImageRecord], owners: Mapping[Path, Owner]) -> list[str]:
     """Fill in empty patient cells: with the manifest's patient for files of the same owner, else the hashed ID."""
     groups_by_owner = defaultdict[Owner, set[str]](set)
     for record in records:
@@ -118,12 +151,12 @@ def _assign_in_manifest(records: Sequence[ImageRecord], owners: Mapping[Path, Ow
         candidates = groups_by_owner.get(owner, {owner.name})
         return min(candidates) if len(candidates) == 1 else ""  # an ID shared by several patients is useless
 
-    return _with_groups(records, map(choose_patient, records))
+    return [*map(choose_patient, records)]
 
 
 def _assign_in_folders(
     records: Sequence[ImageRecord], headers: Mapping[Path, DicomInfo], owners: Mapping[Path, Owner]
-) -> list[ImageRecord]:
+) -> list[str]:
     """Decide for each record whether its folder name or its DICOM header identifies the patient."""
     owners_by_folder = defaultdict[str, set[Owner]](set)
     folders_by_owner = defaultdict[Owner, set[str]](set)
@@ -167,7 +200,7 @@ def _assign_in_folders(
         is_one_to_one = folder_owners == {owner} and len(folders_by_owner[owner]) == 1
         return record.group if is_one_to_one and not (headers_match_folders and owner.is_patient) else owner.name
 
-    return _with_groups(records, map(choose_patient, records))
+    return [*map(choose_patient, records)]
 
 
 def _has_one_id_per_folder(records: Sequence[ImageRecord], owners: Mapping[Path, Owner]) -> bool:
@@ -178,10 +211,3 @@ def _has_one_id_per_folder(records: Sequence[ImageRecord], owners: Mapping[Path,
             owner = owners.get(record.path)
             ids_by_folder[record.group].add(owner.name if owner and owner.is_patient else "")
     return all(len(ids) == 1 for ids in ids_by_folder.values())
-
-
-def _with_groups(records: Sequence[ImageRecord], groups: Iterable[str]) -> list[ImageRecord]:
-    return [
-        record if record.group == group else replace(record, group=group)
-        for record, group in zip(records, groups, strict=True)
-    ]

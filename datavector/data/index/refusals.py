@@ -1,155 +1,185 @@
-"""Exclude the images of a manifest's refusals (see `row_rules`), even if accepted rows list them too.
+"""Leave out the rows that a refusal reaches (see `row_rules`), even if they say yes themselves.
 
-A refusal needs no valid file or label, and has no say in how accepted rows resolve. If it is ambiguous, it covers
-every image that it may mean.
+An objection reaches its patient's rows under any spelling of the ID, whoever is listed with the objection's files, and
+whoever has an image with the same pixels as one of theirs. A row without an answer reaches only its own images. A
+refusal needs no valid file or label. If it is ambiguous, it covers every image that it may mean.
 
 Tests: tests/datavector/data/index/test_consent.py, tests/datavector/data/index/test_refusals.py.
 """
 
-import re
-from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections import Counter, defaultdict
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from datavector.data.index.locate_files import ResolvedRows, RowTarget, narrow_refusals_to_studies
+from datavector.data.index.dicom_headers import read_headers
 from datavector.data.index.multilabel import AddNote
-from datavector.data.index.refusing_patients import Objectors, RefusingPatients
-from datavector.data.index.row_rules import JudgedRows
-from datavector.data.index.spreadsheet import cell_text
-from datavector.data.index.study_dates import Headers, narrow_refusal_to_date, plausible_date_orders
-from datavector.data.input_errors import WarningNote, format_rows
-from datavector.data.records import ImageRecord, ImageRef
+from datavector.data.index.patient_ids import find_owners, header_keys
+from datavector.data.index.row_rules import Table
+from datavector.data.index.rows import NO_FILE, Consent, IndexRow, Reason, in_use
+from datavector.data.index.study_lookup import SCIENTIFIC_NOTATION
+from datavector.data.input_errors import (
+    ROUNDED_ID,
+    UNKNOWN_OBJECTOR,
+    Problem,
+    WarningNote,
+    format_rows,
+    raise_row_problems,
+)
+from datavector.data.patient_identity import MAX_EXPORTS, connect, id_keys
+from datavector.data.records import ImageRecord, ImageRef, ManifestOptions
 from datavector.errors import DataError
 from datavector.utils.console import format_count, format_list
 
-MAX_OBJECTION_FRACTION = 0.2  # of the images; an ID with more is probably a placeholder, such as `unknown`
-FRAME_NUMBER = re.compile(r"0*[1-9][0-9]{0,8}")
+MAX_OBJECTION_FRACTION = 0.2  # of the images; an ID with more is probably a placeholder, such as `0`
 
 
-class Refusals:
-    """The images that refusals cover, and the accepted rows that have lost images to them.
+def trace_objectors(location: str, rows: Sequence[IndexRow], table: Table, *, joins: bool) -> None:
+    """Give each row without an ID in the table the keys of its DICOM header, and of the rows with its file or header.
 
-    Attributes:
-        listing_rows: the first accepted row of each file.
+    Raises:
+        UnreadableData: the patient of an objection cannot be told.
     """
+    objections = [table_row for table_row in table.values() if table_row.objects]
+    unnamed = [row for row in rows if objections and not table[row.number].patient]
+    headers = read_headers(row.record.path for row in rows if unnamed and row.has_image)
+    owners = find_owners(headers)
 
-    def __init__(self, rows: JudgedRows) -> None:
-        self._judged = rows
-        self._rows = defaultdict[Path, dict[int, list[int]]](dict)  # by file and frame; frame 0 is the whole file
-        self._listed = set[ImageRef]()
-        self._excluded = defaultdict[int, dict[ImageRef, list[int]]](dict)  # by refusal: images, with their rows
-        self.objectors = Objectors({}, [])
-        self.listing_rows = dict[Path, int]()
+    def links(row: IndexRow) -> list[Path | str]:
+        owner = owners.get(row.file)
+        keys = id_keys(owner.name, joins=joins) if owner else ()
+        patient_keys = header_keys(headers[row.file], joins=joins) if owner and owner.is_patient else ()
+        return [] if row.file == NO_FILE else [row.file, *keys, *patient_keys]
 
-    def add(self, row_number: int, target: RowTarget, frame_cell: str) -> None:
-        """Add a refusal. It covers whole files, unless it names one file and a valid frame."""
-        frame = int(frame_cell) if FRAME_NUMBER.fullmatch(frame_cell) and not target.is_group else 0
-        for path in {path for path, _ in target.image_refs}:
-            self._rows[path].setdefault(frame, []).append(row_number)
+    keys_by_link = defaultdict[Path | str, set[str]](set)
+    for row in rows:
+        for link in links(row) if unnamed and table[row.number].patient else ():
+            keys_by_link[link] |= row.keys
+    traced = set[int]()
+    for row in unnamed:
+        listed_keys = {key for link in links(row) for key in keys_by_link.get(link, ())}
+        row.keys = {*row.keys, *listed_keys, *(link for link in links(row) if isinstance(link, str))}
+        if listed_keys or (row.file in owners and owners[row.file].is_patient):
+            traced.add(row.number)
 
-    def add_patients(self, patients: RefusingPatients) -> None:
-        """Extend each objection to its patient's files."""
-        for number, files in patients.files_by_objection().items():
-            self.add(number, RowTarget([(file, 0) for file in files], is_group=True), "")
-        if self._judged.objections:
-            self.objectors = patients.find_objectors()
-
-    def rows_against(self, record: ImageRecord) -> list[int]:
-        """Return the row numbers of the refusals that cover a record's image, or a part of it."""
-        rows_by_frame = self._rows.get(record.path, {})
-        frames = (0, record.frame) if record.frame else rows_by_frame
-        return [number for frame in frames for number in rows_by_frame.get(frame, ())]
-
-    def apply(self, row_number: int, records: Iterable[ImageRecord]) -> list[ImageRecord]:
-        """Return the records of an accepted row that no refusal covers, and remember the others for `report`."""
-        kept = []
-        for record in records:
-            image = record.path, record.frame
-            self._listed.add(image)
-            self.listing_rows.setdefault(record.path, row_number)
-            if refusing_rows := self.rows_against(record):
-                objections = [number for number in refusing_rows if number in self._judged.objections]
-                self._excluded[min(objections or refusing_rows)].setdefault(image, []).append(row_number)
-            else:
-                kept.append(record)
-        return kept
-
-    def report(self, location: str, add_note: AddNote, *, has_images_left: bool) -> None:
-        """Tell what `apply` has excluded. Raise DataError if that is everything, or too much for one patient."""
-        objections = self._excluded.keys() & self._judged.objections
-        unanswered = self._excluded.keys() - objections
-        self._require_plausible(location)
-        notes = []
-        if objections:
-            notes.append(self._describe(objections, "the patient objects in another row"))
-        if unanswered:
-            text = self._describe(unanswered, f"another row has no answer in {self._columns(unanswered)}")
-            notes.append(WarningNote(f"{text} Fill in the answer, or remove that row."))
-        if notes and not has_images_left:
-            raise DataError(
-                f"{location} has no image left: {' '.join(notes).removesuffix('.')}",
-                remedy="remove a failing row if it is outdated, or let each row name only its own files",
-            )
-        for note in notes:
-            add_note(note)
-
-    def _require_plausible(self, location: str) -> None:
-        heirs = self._judged.heirs
-        # Each objection, and each row that would have inherited its yes, stands for an image of its own.
-        total = len(self._listed) + len(self._judged.objections) + sum(heirs.values())
-        for number in sorted(self._judged.objections):
-            count = len(self._excluded.get(number, ())) + heirs.get(number, 0)
-            if count > MAX_OBJECTION_FRACTION * total:
-                raise DataError(
-                    f"{location}, row {number}: this objection would exclude {format_count(count, 'image')} of other "
-                    "rows, over a fifth of all, so its patient ID may stand for many people",
-                    remedy="give each patient an ID of their own; if it is one patient, answer no in all of their rows",
-                )
-
-    def _columns(self, numbers: Iterable[int]) -> str:
-        return format_list(sorted({repr(self._judged.broken_rules[number].column) for number in numbers}))
-
-    def _describe(self, numbers: set[int], reason: str) -> str:
-        count = format_count(sum(len(self._excluded[number]) for number in numbers), "image")
-        pairs = {(number, row) for number in numbers for rows in self._excluded[number].values() for row in rows}
-        overrides = format_rows([f"row {number} overrides row {row}" for number, row in sorted(pairs)])
-        return f"{count} excluded, because {reason}: {overrides}."
+    problems = defaultdict[Problem, list[int]](list)
+    for objection in objections:
+        if SCIENTIFIC_NOTATION.fullmatch(objection.patient):
+            problems[ROUNDED_ID].append(objection.number)
+        elif not objection.patient and objection.number not in traced:
+            problems[UNKNOWN_OBJECTOR].append(objection.number)
+    raise_row_problems(location, problems)
 
 
-def collect_refusals(
-    rows: JudgedRows, resolved: ResolvedRows, columns: Mapping[str, str], headers: Headers
-) -> Refusals:
-    """Limit each refusal to its study, day or frame. One that names only a patient covers that patient's rows.
+def apply_refusals(rows: Sequence[IndexRow], table: Table, covered: Mapping[int, Sequence[ImageRef]]) -> None:
+    """Leave out the rows of objectors, and the images of refusals.
 
     Args:
-        resolved: the rows' images, before studies or dates have narrowed them. Its `refused` begin with the refusals.
-        columns: maps each standard column to its name in the header.
+        covered: by the number of each refusal, the images that it may mean. Frame 0 is the whole file.
     """
-    refusals = Refusals(rows)
-    accepted = rows.accepted
-    refused = rows.refused
-    if not refused:
-        return refusals
-    name_column = columns["file"] or columns["study"]
-    refs_by_patient = defaultdict[str, list[ImageRef]](list)
-    for (_, row), images in zip(accepted, resolved.targets, strict=True):
-        if isinstance(images, RowTarget) and (patient := cell_text(row, columns["group"])):
-            refs_by_patient[patient] += images.image_refs
-    date_orders = list[str]()
-    if columns["date"] and not columns["file"]:
-        names = [row[name_column] for _, row in accepted]
-        dates = [cell_text(row, columns["date"]) for _, row in accepted]
-        date_orders = plausible_date_orders(names, resolved.targets, dates, headers)
-    studies = [cell_text(row, columns["case"]) for _, row in refused]
-    for (number, row), target in zip(
-        refused, narrow_refusals_to_studies(resolved.refused[: len(refused)], studies, headers), strict=True
-    ):
-        covered = target
-        if not (target.image_refs or cell_text(row, name_column)):
-            covered = RowTarget(refs_by_patient[cell_text(row, columns["group"])], is_group=True)
-        elif date_orders:
-            covered = narrow_refusal_to_date(
-                row[name_column], target, cell_text(row, columns["date"]), date_orders, headers
+    refusals_by_file = defaultdict[Path, list[tuple[int, int]]](list)
+    for number, image_refs in covered.items():
+        for path, frame in image_refs:
+            refusals_by_file[path].append((number, frame))
+    objecting = [row for row in rows if row.consent is Consent.OBJECTS]
+    objections_by_key = {key: row.number for row in reversed(objecting) for key in row.keys}
+    # A refusal that names nothing but a patient covers all of that patient's images.
+    refusals_by_patient = {
+        row.record.patient: row.number for row in reversed(rows) if row.number in covered and not table[row.number].name
+    }
+
+    objections = defaultdict[str, list[int]](list)  # by patient
+    for row in rows if covered else ():
+        record = row.record
+        numbers = [objections_by_key[key] for key in row.keys if key in objections_by_key]
+        if row.reason is None:
+            refusals = refusals_by_file.get(record.path, ())
+            numbers += [number for number, frame in refusals if frame == record.frame or not (frame and record.frame)]
+            numbers += filter(None, [refusals_by_patient.get(record.patient)])
+        for number in numbers:
+            if table[number].objects:
+                objections[record.patient].append(number)
+            else:
+                row.leave_out(Reason.NO_ANSWER, table[number].failure, number)
+    for row in rows if objections else ():
+        if cause := min(objections.get(row.record.patient, ()), default=0):
+            row.reason, row.detail, row.cause = Reason.OBJECTION, table[cause].failure, cause
+
+
+def report_refusals(
+    location: str, rows: Sequence[IndexRow], accepted: Sequence[IndexRow], table: Table, add_note: AddNote
+) -> None:
+    """Tell which `accepted` rows the refusals have overridden. Raise DataError if that is all, or too many for one."""
+    _require_plausible(location, rows, accepted, table)
+    notes = []
+    if overridden := [row for row in accepted if row.reason is Reason.OBJECTION]:
+        notes.append(_describe(overridden, "the patient objects in another row"))
+    if overridden := [row for row in accepted if row.reason is Reason.NO_ANSWER]:
+        columns = {repr(rule.column) for row in overridden if (rule := table[row.cause].broken_rule)}
+        text = _describe(overridden, f"another row has no answer in {format_list(sorted(columns))}")
+        notes.append(WarningNote(f"{text} Fill in the answer, or remove that row."))
+    if notes and not in_use(rows):
+        raise DataError(
+            f"{location} has no image left: {' '.join(notes).removesuffix('.')}",
+            remedy="remove a failing row if it is outdated, or let each row name only its own files",
+        )
+    for note in notes:
+        add_note(note)
+
+
+def _require_plausible(location: str, rows: Sequence[IndexRow], accepted: Sequence[IndexRow], table: Table) -> None:
+    objectors = [row for row in rows if row.reason is Reason.OBJECTION]
+    # Each objection, and each row that would have inherited its yes, stands for an image of its own.
+    heirs = {
+        row.number: row.cause
+        for row in objectors
+        if table[row.cause].is_patient_row and table[row.number].is_refusal and not table[row.number].objects
+    }
+    causes = {row.image_ref: row.cause if row.reason is Reason.OBJECTION else 0 for row in accepted if objectors}
+    total = len(causes) + len(heirs) + sum(table_row.objects for table_row in table.values())
+    for number, count in sorted(Counter([*causes.values(), *heirs.values()]).items()):
+        if number and count > MAX_OBJECTION_FRACTION * total:
+            raise DataError(
+                f"{location}, row {number}: this objection would exclude {format_count(count, 'image')} of other "
+                "rows, over a fifth of all, so its patient ID may stand for many people",
+                remedy="give each patient an ID of their own; if it is one patient, answer no in all of their rows",
             )
-        refusals.add(number, covered, cell_text(row, columns["frame"]))
-    return refusals
+
+
+def _describe(rows: Sequence[IndexRow], reason: str) -> str:
+    pairs = sorted({(row.cause, row.number) for row in rows})
+    overrides = format_rows([f"row {cause} overrides row {number}" for cause, number in pairs])
+    return f"{format_count(len({row.image_ref for row in rows}), 'image')} excluded, because {reason}: {overrides}."
+
+
+def leave_out_copies(
+    source: Path, rows: Sequence[IndexRow], records: Sequence[ImageRecord], options: ManifestOptions, add_note: AddNote
+) -> list[ImageRecord]:
+    """Leave out the patients who share an image with an objector, and return the `records` of all others.
+
+    This comes last, when cases have their images, so that no other files are read than those that are in use.
+    """
+    from datavector.data.image_identity import KnownFiles  # predictions do without its pydantic
+
+    objectors = [row for row in rows if row.reason is Reason.OBJECTION and row.file != NO_FILE]
+    if not objectors:
+        return [*records]
+    pixels = (options.digest_files or KnownFiles().digest_files)(records, {row.file for row in objectors})
+    owners = defaultdict[str, set[str]](set)
+    for row in rows:
+        if row.file in pixels:
+            owners[pixels[row.file]].add(row.record.patient)
+    people = connect(patients for patients in owners.values() if len(patients) <= MAX_EXPORTS)
+    causes = {people[row.record.patient]: row.cause for row in objectors if row.record.patient in people}
+    pairs = set[tuple[int, int]]()
+    for row in rows:
+        if row.reason is not Reason.OBJECTION and (cause := causes.get(people.get(row.record.patient, ""))):
+            pairs.update([(row.number, cause)] if row.reason is None else ())
+            row.reason, row.detail, row.cause = Reason.COPY, "", cause
+    if not pairs:
+        return [*records]
+    numbers = format_rows([f"row {number} (objection in row {cause})" for number, cause in sorted(pairs)])
+    problem = f"{format_count(len(pairs), 'row')} left out, whose patient has the same image as an objector: {numbers}"
+    if not in_use(rows):
+        raise DataError(f"{source}: {problem}", remedy="give those rows the objector's ID, or remove them")
+    add_note(WarningNote(f"{problem}. If these are two people, remove the image from the wrong one."))
+    return [record for record in records if people.get(record.patient, "") not in causes]

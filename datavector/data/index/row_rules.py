@@ -6,7 +6,7 @@
 | has no answer for `data.consent` | its images, even if another row lists them |
 | has another answer than yes for `data.consent` | also all other images of its patient |
 
-The last two are *refusals*, and the last is an *objection*. Next, `refusals` and `refusing_patients` find their images.
+The last two are *refusals*, and the last is an *objection*. `refusals` applies them to the images.
 
 Tests: tests/datavector/data/index/test_consent.py, tests/datavector/data/index/test_refusals.py.
 """
@@ -14,13 +14,14 @@ Tests: tests/datavector/data/index/test_consent.py, tests/datavector/data/index/
 import re
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence, Set
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
 from functools import cached_property
-from typing import NamedTuple
 
 from datavector.data.index.multilabel import AddNote, NumberedRows, Row
+from datavector.data.index.rows import Consent
 from datavector.data.index.spreadsheet import cell_text, is_error_value
+from datavector.data.patient_identity import id_in_table
 from datavector.data.records import SERIES_FILTER_KEY, ManifestOptions
 from datavector.errors import DataError
 from datavector.labels import LABEL_SEPARATOR
@@ -77,31 +78,55 @@ class Rule:
         return {*map(normalize_label, self.values.split(LABEL_SEPARATOR))}
 
 
-class JudgedRows(NamedTuple):
-    """A manifest's rows, by what the rules make of them.
+@dataclass(slots=True)
+class TableRow:
+    """A manifest's row, and what the rules make of it.
 
     Attributes:
-        refused: the refusals. They need not be selected.
-        patient_rows: those that list no image, and only hold a patient's consent, as in an export of REDCap.
-        objections: the numbers of the refusals that exclude a patient.
-        broken_rules: by the number of each refusal, a rule that it fails.
-        heirs: by the number of each patient's first objection without an image, how many rows would inherit a yes.
-        answers: for each rule of `data.consent`, the counts of its column's values, by how they are read.
+        name: its cell for the file, or else for the study or patient whose images it labels.
+        patient: the ID in its own cell, or else in another row of its lesion; "" for none, or a placeholder.
+        is_patient_row: whether it lists no image, and only holds a patient's consent, as in an export of REDCap.
+        readings: by each rule of `data.consent`.
+        broken_rule: one that it fails, and if possible one of `data.consent`.
     """
 
-    all: NumberedRows
-    accepted: NumberedRows
-    refused: NumberedRows
-    patient_rows: NumberedRows
-    objections: Set[int]
-    broken_rules: Mapping[int, Rule]
-    heirs: Mapping[int, int]
-    answers: Mapping[Rule, Mapping[Reading, Counter[str]]]
+    number: int
+    cells: Row
+    name: str
+    patient: str
+    is_patient_row: bool = False
+    readings: dict[Rule, Reading] = field(default_factory=dict)
+    broken_rule: Rule | None = None
 
-    def refused_with(self, numbers: Set[int]) -> NumberedRows:
-        """Return the refusals, followed by those of these rows that are none."""
-        others = numbers - self.broken_rules.keys()
-        return [*self.refused, *((number, row) for number, row in self.all if number in others)]
+    @property
+    def is_accepted(self) -> bool:
+        return not (self.broken_rule or self.is_patient_row)
+
+    @property
+    def is_refusal(self) -> bool:
+        return self.broken_rule is not None and self.broken_rule.setting == CONSENT
+
+    @property
+    def objects(self) -> bool:
+        return Reading.OBJECTION in self.readings.values()
+
+    @property
+    def answers(self) -> dict[str, Consent]:
+        meanings = {Reading.CONSENT: Consent.YES, Reading.OBJECTION: Consent.OBJECTS}
+        return {
+            rule.column: meanings[reading] if self.cells[rule.column] else Consent.EMPTY
+            for rule, reading in self.readings.items()
+        }
+
+    @property
+    def failure(self) -> str:
+        """The `broken_rule` in words, with the cell; "" if there is none."""
+        rule = self.broken_rule
+        return f"row {self.number} fails {rule}, with {self.cells[rule.column]!r}" if rule else ""
+
+
+Table = Mapping[int, TableRow]
+"""A manifest's rows in their order, by number."""
 
 
 def column_rules(options: ManifestOptions, header: Sequence[str] = ()) -> list[Rule]:
@@ -157,59 +182,54 @@ def is_data(row: Row, id_columns: Iterable[str], rules: Sequence[Rule]) -> bool:
 
 
 def judge_rows(
-    location: str, rows: NumberedRows, rules: Sequence[Rule], columns: Mapping[str, str], add_note: AddNote
-) -> JudgedRows:
+    location: str, numbered_rows: NumberedRows, rules: Sequence[Rule], columns: Mapping[str, str], add_note: AddNote
+) -> Table:
     """Apply each rule to all rows, so that no selection hides a refusal. Raise DataError if one leaves no row.
 
     Args:
-        columns: the header's names for `file`, `label` and `group`, or "".
+        columns: maps each standard column to its name in the header, or to "".
     """
-    reads_consent = any(rule.setting == CONSENT for rule in rules)
-    patient_rows = {number: row for number, row in rows if reads_consent and _is_patient_row(row, columns)}
-    accepted = [(number, row) for number, row in rows if number not in patient_rows]
-    objections = set[int]()
-    broken_rules = dict[int, Rule]()
-    answers = dict[Rule, dict[Reading, Counter[str]]]()
+    has_patient_rows = bool(columns["file"]) and any(rule.setting == CONSENT for rule in rules)
+    rows = []
+    for number, cells in numbered_rows:
+        patient = id_in_table(cell_text(cells, columns["group"]))
+        lists_image = cell_text(cells, columns["file"]) or cell_text(cells, columns["label"])
+        is_patient_row = has_patient_rows and bool(patient) and not lists_image
+        name = "" if is_patient_row else cells[columns["file"] or columns["study"]]
+        rows.append(TableRow(number, cells, name, patient, is_patient_row))
     for rule in rules:
-        failing = {number: row for number, row in rows if not rule.passes(row)}
-        if rule.setting == CONSENT:
-            consenting = {cell_text(row, columns["group"]) for row in patient_rows.values() if rule.passes(row)}
-            answers[rule] = {reading: Counter() for reading in Reading}
-            for number, row in rows:
-                reading = Reading.NO_ANSWER
-                if number not in failing:
-                    reading = Reading.CONSENT
-                elif row[rule.column]:
-                    reading = Reading.OBJECTION
-                    objections.add(number)
-                elif cell_text(row, columns["group"]) in consenting:
-                    reading = Reading.INHERITED
-                    del failing[number]
-                answers[rule][reading][row[rule.column]] += 1
-            broken_rules |= dict.fromkeys(failing, rule)
-        accepted = _leave_out(location, accepted, failing.keys(), rule, add_note)
-    refused = [(number, row) for number, row in rows if number in broken_rules]
-    consents = [(number, row) for number, row in patient_rows.items() if number not in broken_rules]
-    unanswered = Counter(cell_text(row, columns["group"]) for number, row in refused if number not in objections)
-    first_objections = dict[str, int]()
-    for number in sorted(objections & {*patient_rows}):
-        first_objections.setdefault(cell_text(patient_rows[number], columns["group"]), number)
-    heirs = {number: unanswered[patient] for patient, number in first_objections.items()}
-    return JudgedRows(rows, accepted, refused, consents, objections, broken_rules, heirs, answers)
+        accepted = [row for row in rows if row.is_accepted]
+        consenting = {row.patient for row in rows if row.is_patient_row and rule.passes(row.cells)}
+        for row in rows:
+            _apply_rule(rule, row, consenting)
+        _report_rule(location, rule, accepted, add_note)
+    lesions = [cell_text(row.cells, columns["lesion"]) for row in rows]
+    patients = {lesion: row.patient for lesion, row in zip(lesions, rows, strict=True) if lesion and row.patient}
+    for lesion, row in zip(lesions, rows, strict=True):
+        row.patient = row.patient or patients.get(lesion, "")
+    return {row.number: row for row in rows}
 
 
-def _is_patient_row(row: Row, columns: Mapping[str, str]) -> bool:
-    if not columns["file"] or cell_text(row, columns["file"]) or cell_text(row, columns["label"]):
-        return False
-    return bool(cell_text(row, columns["group"]))
+def _apply_rule(rule: Rule, row: TableRow, consenting: Set[str]) -> None:
+    """`consenting` has the patients whose own row passes the rule."""
+    has_objected = row.objects
+    if rule.passes(row.cells):
+        reading = Reading.CONSENT
+    elif row.cells[rule.column] or rule.setting == SELECT:
+        reading = Reading.OBJECTION
+    else:
+        reading = Reading.INHERITED if row.patient in consenting else Reading.NO_ANSWER
+    if rule.setting == CONSENT:
+        row.readings[rule] = reading
+    if reading in (Reading.OBJECTION, Reading.NO_ANSWER) and not has_objected:
+        row.broken_rule = rule
 
 
-def _leave_out(
-    location: str, rows: NumberedRows, failing: Set[int], rule: Rule, add_note: AddNote
-) -> list[tuple[int, Row]]:
-    kept = [(number, row) for number, row in rows if number not in failing]
-    if rows and not kept:
-        values = format_values(Counter(row[rule.column] for _, row in rows))
+def _report_rule(location: str, rule: Rule, rows: Sequence[TableRow], add_note: AddNote) -> None:
+    """Count those of the so far accepted `rows` that fail the rule."""
+    count = sum(not row.is_accepted for row in rows)
+    if rows and count == len(rows):
+        values = format_values(Counter(row.cells[rule.column] for row in rows))
         detail = (
             "`datavector check` lists its values" if are_labels_redacted() else f"the rows in question have {values}"
         )
@@ -217,9 +237,8 @@ def _leave_out(
             f"{location} has no row whose {rule.column!r} is {rule.values!r} ({detail})",
             remedy=f"write the value of the rows that may be used in {rule.setting}, or several with | between them",
         )
-    if count := len(rows) - len(kept):
+    if count:
         add_note(f"{format_count(count, 'row')} left out, whose {rule.column!r} is not {rule.values!r}.")
-    return kept
 
 
 def format_values(counts: Counter[str]) -> str:

@@ -29,11 +29,11 @@ Headers = Mapping[Path, DicomInfo]
 
 def narrow_to_dates(
     names: Sequence[str],
-    targets: Sequence[RowTarget | Problem],
+    targets: Sequence[RowTarget],
     date_cells: Sequence[str],
     headers: Headers,
     add_note: Callable[[str], None],
-) -> list[RowTarget | Problem]:
+) -> list[RowTarget]:
     """Narrow the target of each row that has a patient and a date to the studies of that date.
 
     The date format that matches the most rows is used. A row without a date is unchanged. If a row's date matches no
@@ -48,7 +48,7 @@ def narrow_to_dates(
         targets: the images that each row refers to, or the reason why none were found.
         date_cells: the text in each row's date column.
     """
-    has_choice = [isinstance(target, RowTarget) and len(_studies(target, headers)) > 1 for target in targets]
+    has_choice = [len(_studies(target, headers)) > 1 for target in targets]
     study_dates = [
         _dates(target, headers) if is_choice else _patient_study_dates(name, target, headers)
         for name, target, is_choice in zip(names, targets, has_choice, strict=True)
@@ -62,18 +62,18 @@ def narrow_to_dates(
     are_study_dates = 2 * len(matched_patients) >= len(patients_with_study_dates)
     narrowed = list(targets)
     for index, (target, date, dates) in enumerate(zip(targets, row_dates, study_dates, strict=True)):
-        if isinstance(target, RowTarget) and date in dates:
+        if target.problem:
+            continue
+        if date in dates:
             same_day = [ref for ref in target.image_refs if ref[0] in headers and headers[ref[0]].date == date]
             narrowed[index] = RowTarget(same_day, is_group=True)  # the row stands for several files
         elif are_study_dates and date and dates:
-            narrowed[index] = NOT_EXPORTED
+            narrowed[index] = RowTarget(problem=NOT_EXPORTED)
         elif date_cells[index] and has_choice[index]:
-            narrowed[index] = UNMATCHED_DATE
+            narrowed[index] = RowTarget(problem=UNMATCHED_DATE)
     if skipped_count := len(_all_images(targets) - _all_images(narrowed)):
         add_note(f"{format_count(skipped_count, 'image')} left out, of days that the manifest does not name.")
-    if multi_study_count := sum(
-        isinstance(target, RowTarget) and len(_studies(target, headers)) > 1 for target in narrowed
-    ):
+    if multi_study_count := sum(len(_studies(target, headers)) > 1 for target in narrowed):
         subject = format_count(multi_study_count, "row matches", "rows match")
         add_note(
             f"{subject} several studies each, and the label counts for all of them, also for earlier ones and "
@@ -83,7 +83,7 @@ def narrow_to_dates(
 
 
 def plausible_date_orders(
-    names: Sequence[str], targets: Sequence[RowTarget | Problem], date_cells: Sequence[str], headers: Headers
+    names: Sequence[str], targets: Sequence[RowTarget], date_cells: Sequence[str], headers: Headers
 ) -> list[str]:
     """Return the date orders that fit the accepted rows best; none if their dates are not those of studies."""
     dated_rows = [
@@ -104,7 +104,7 @@ def plausible_date_orders(
 def narrow_refusal_to_date(
     name: str, target: RowTarget, date_cell: str, orders: Sequence[str], headers: Headers
 ) -> RowTarget:
-    """Narrow a patient's refusal to the images of its day, and those without a date.
+    """Narrow a patient's row that is not accepted to the images of its day, and those without a date.
 
     If no study is of that day, the date may be that of a consent form, and all images stay refused.
     """
@@ -115,20 +115,18 @@ def narrow_refusal_to_date(
     return RowTarget([ref for ref, day in day_by_image.items() if day in days or not day], is_group=True)
 
 
-def _patient_study_dates(name: str, target: RowTarget | Problem, headers: Headers) -> set[str]:
+def _patient_study_dates(name: str, target: RowTarget, headers: Headers) -> set[str]:
     """Return the dates of a patient's studies; an empty set if `name` is a study or folder."""
-    target_headers = (
-        [headers[path] for path, _ in target.image_refs if path in headers] if isinstance(target, RowTarget) else []
-    )
+    target_headers = [headers[path] for path, _ in target.image_refs if path in headers]
     return {header.date for header in target_headers if header.patient in (name, hash_identifier(name))} - {""}
 
 
-def _dates(target: RowTarget | Problem, headers: Headers) -> set[str]:
+def _dates(target: RowTarget, headers: Headers) -> set[str]:
     return {headers[path].date for path, _ in _all_images([target]) if path in headers} - {""}
 
 
-def _all_images(targets: Sequence[RowTarget | Problem]) -> set[ImageRef]:
-    return {image_ref for target in targets if isinstance(target, RowTarget) for image_ref in target.image_refs}
+def _all_images(targets: Sequence[RowTarget]) -> set[ImageRef]:
+    return {image_ref for target in targets for image_ref in target.image_refs}
 
 
 def _studies(target: RowTarget, headers: Headers) -> set[str]:

@@ -32,7 +32,7 @@ from datavector.data.io.jpeg import require_whole_jpeg
 from datavector.data.io.nifti import MAX_COMPRESSED_VOLUME_BYTES
 from datavector.data.io.orientation import Turn
 from datavector.data.io.resize import BILINEAR, apply_window, fill_non_finite, size_for_square_pixels
-from datavector.data.patient_identity import PLACEHOLDER_PATIENT_ID, hash_identifier
+from datavector.data.patient_identity import PLACEHOLDER_PATIENT_ID, hash_identifier, id_keys
 from datavector.errors import DataErrorCode, UnreadableData
 from datavector.utils.extras import install_remedy
 from datavector.utils.names import normalize_patient_id
@@ -127,6 +127,7 @@ class DicomInfo:
         description: the SeriesDescription, which must not leave the hospital.
         instance_number: the InstanceNumber.
         normalized_patient: hash of the normalized PatientID, which is equal for spellings such as 0012 and 12.
+        patient_keys: the `id_keys` of the PatientID.
         modality: such as CT.
         normal: the normal of the image plane; () if the header has no geometry.
         position: the offset along the normal, in mm.
@@ -151,6 +152,7 @@ class DicomInfo:
     description: str = field(default="", repr=False)
     instance_number: str = ""
     normalized_patient: str = ""
+    patient_keys: tuple[str, ...] = ()
     modality: str = ""
     normal: tuple[float, ...] = ()
     position: float = 0
@@ -233,6 +235,7 @@ def read_dicom_info(path: Path) -> DicomInfo:
         description=intern(text["SeriesDescription"].strip()),
         instance_number=text["InstanceNumber"].strip(),
         normalized_patient=hash_identifier(normalize_patient_id(patient_id)),
+        patient_keys=tuple(sorted(id_keys(patient_id.strip()))),
         modality=intern(text["Modality"].strip()),
         normal=plane.normal if plane else (),
         position=plane.position if plane else 0,

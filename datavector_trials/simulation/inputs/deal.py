@@ -27,7 +27,7 @@ def by_patient(records: Iterable[ImageRecord]) -> list[Patient]:
 
 
 def patient_id(record: ImageRecord) -> str:
-    return record.group or str(record.path)
+    return record.patient_id or str(record.path)
 
 
 def deal_patients(

@@ -172,6 +172,8 @@ def prefix_data_errors(owner: str) -> Iterator[None]:
 
 def _read(source: Path, options: ManifestOptions) -> ImageDataset:
     images = ImageDataset.read(source, options)
+    if any(record.joint_id for record in images):  # only within one source do similar IDs link patients
+        images = without_leaks(images)
     if options.consent:
         print_line(f"{source}: {images.consent}")
     for note in images.notes:
@@ -248,7 +250,7 @@ def _hold_out_patients(
     held_out = {record.image_refs for record in divided.subset("test")}
     if not classes.have_contrast(count_classes(divided.subset("test"))):
         patients = Counter(
-            label for label, _ in {(label, record.group) for record in pooled for label in record.labels}
+            label for label, _ in {(label, record.patient) for record in pooled for label in record.labels}
         )
         class_sizes = [f"{label!r} has {format_count(count, 'patient')}" for label, count in sorted(patients.items())]
         raise DataError(
@@ -333,6 +335,7 @@ def _without_leaks(
             record,
             split=split,
             group=record.group and f"{split}/{record.group}",  # sources may number their patients alike
+            joint_id="",
             dicom_person=record.dicom_person if by_headers else "",
         )
         for split, records in (("train", training), ("test", test))

@@ -196,7 +196,7 @@ def test_no_program_uses_the_copy_of_an_objectors_image(export, base, tmp_path):
     path = tmp_path / "manifest.csv"
     path.write_text(f"{(export / 'images.csv').read_text()}\n{copy},{CLASSES[0]},A,XC,yes")
     settings = settings_for(tmp_path, path, root=export, consent=YES)
-    assert_outcome((check, preflight, agent, simulate), settings, base, "A1 A2 C1 E1")
+    assert_outcome((check, preflight, agent, simulate), settings, base, "C1 E1")
 
 
 def test_agent_warns_that_a_removed_row_leaves_its_copy(export, base, tmp_path, caplog, monkeypatch):

@@ -16,6 +16,7 @@ from agent.patient.show import read_ids, show_patients
 from agent.runtime import Agent
 from agent.settings import Data
 from agent.state_folder import StateFolder
+from datavector.data import Reason
 from datavector.errors import UsageError
 from datavector.wire.v1.exchange_pb2 import PolicyInfo
 from tests.agent.conftest import make_agent_settings
@@ -79,7 +80,7 @@ CASES = {  # the columns, the rows of P-007, the settings, and the beginning of 
     "examinations": ("patient,date,view,label", ["P-007,20260101,front", "P-007,20260102,side"],
                      {"select": {"view": "front"}}, {"1": IN_USE, "2": "left out: row 3 fails data.select"}),
     "examination without a row": ("patient,date,label", ["P-007,20260101"], {},
-                                  {"1": IN_USE, "2": "left out: no row gives it a usable label"}),
+                                  {"1": IN_USE, "2": "left out: no row names its day"}),
     "deleted file": ("file,patient,answer,label", ["P-007-1.dcm,P-007,yes", "gone.dcm,P-007,no"], CONSENT,
                      {"1": OBJECTION, "": OBJECTION}),
 }
@@ -106,8 +107,7 @@ def test_copy_of_an_objectors_image_is_left_out_for_that_reason(export, base):
     rows = (f"{row},{LABEL}" for row in ("P-007-1.dcm,P-007,yes", "P-007-2.dcm,P-007,yes", "copy.dcm,objector,no"))
     write_manifest(export, "file,patient,answer,label", *rows)
     actual = statuses(PatientLookup(start_agent(export, base, **CONSENT)).answer("P-007").patient)
-    assert actual["1"] == "left out: it is a copy of an image of a patient who objects"
-    assert actual["2"].startswith(IN_USE)
+    assert actual == dict.fromkeys("12", f"left out: {Reason.COPY}")
 
 
 @pytest.mark.parametrize(("column", "columns"), [("lesion_id", {}), ("Naevus", {"lesion": "Naevus"})])

@@ -153,3 +153,30 @@ def test_copy_with_another_label_stays_a_fault(tmp_path):
     write_copies(tmp_path, 0)
     shutil.copy(tmp_path / "train/a/P0/0.png", tmp_path / "test/b/P61/61.png")
     assert [remark.kind for remark in check(tmp_path).remarks if remark.severity == "fault"] == ["two labels"]
+
+
+def write_sides(folder: Path, tested: str = "") -> None:
+    """Write an image of each side of each person. The right sides of the persons `tested` are marked as test."""
+    rows = ["file,label,patient,split"]
+    for person in PERSONS:
+        for number, side in enumerate("LR"):
+            Image.fromarray(noise(2 * person + number)).save(folder / f"{person}-{side}.png")
+            is_test = f"{person}-{side}" in tested.split()
+            rows.append(f"{person}-{side}.png,{'ab'[person % 2]},{person}_{side},{'test' * is_test}")
+    (folder / "manifest.csv").write_text("\n".join(rows))
+
+
+@pytest.mark.parametrize("route", ["agent", "base create", "simulate"])
+def test_both_sides_of_a_patient_get_one_split(tmp_path: Path, route: str) -> None:
+    write_sides(tmp_path)
+    training, test = divide(route, tmp_path)
+    assert test
+    assert {name[:-2] for name in training}.isdisjoint(name[:-2] for name in test)
+
+
+@pytest.mark.parametrize("route", ["agent", "simulate"])
+def test_test_patient_whose_other_side_trains_is_left_out(tmp_path: Path, route: str) -> None:
+    both_sides = {f"{person}-{side}" for person in range(10) for side in "LR"}
+    write_sides(tmp_path, " ".join([*both_sides, "10-R"]))
+    training, test = divide(route, tmp_path)
+    assert (test, {"10-L", "10-R"} & training) == (both_sides, {"10-L"})

@@ -8,11 +8,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from datavector.data import ImageRecord, ManifestOptions
-from datavector.data.index.loader import read_records
 from datavector.data.records import assign_splits, require_known_labels, sufficient_test_fraction
 from datavector.errors import DataError, UnreadableData, UsageError
 from datavector.labels import Classes
 from datavector.utils import names
+from tests.datavector.data.index.manifests import read_records
 
 LABELS = st.sampled_from("abc")
 

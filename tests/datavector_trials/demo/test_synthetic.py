@@ -9,12 +9,12 @@ import pytest
 from datavector.artifacts.base_model import Input
 from datavector.data import ImageDataset
 from datavector.data.decode import decode
-from datavector.data.index.loader import read_records
 from datavector.errors import UsageError
 from datavector.labels import Classes
 from datavector_trials.demo import sources
 from datavector_trials.demo.images.lesions import LABELS
 from datavector_trials.demo.images.synthetic import hospital_look, hospital_name
+from tests.datavector.data.index.manifests import read_records
 from tests.files.lesions import synthesise
 
 INPUT = Input(48, (0.5,) * 3, (0.5,) * 3)

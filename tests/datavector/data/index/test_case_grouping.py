@@ -13,13 +13,13 @@ from datavector.artifacts.base_model import Input
 from datavector.data import ImageDataset, ImageRecord, ImageRef, ManifestOptions
 from datavector.data.decode import count_images, decode, read_images, stored_size
 from datavector.data.index.case_grouping import find_case
-from datavector.data.index.loader import read_records
 from datavector.data.index.manifest import write_manifest
 from datavector.data.io import nifti
 from datavector.data.records import assign_splits
 from datavector.errors import DataError, UnreadableData
 from datavector.labels import Classes
 from tests.datavector.data.conftest import WriteImage, WriteSeries
+from tests.datavector.data.index.manifests import read_records
 from tests.files.dicom import write_dicom
 
 CASES = Classes(max_images=64)

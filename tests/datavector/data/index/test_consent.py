@@ -67,6 +67,22 @@ def test_objection_ignores_the_leading_zeros_of_each_number_in_an_id(read, accep
     assert kept(read(*rows)) == "c"
 
 
+@pytest.mark.parametrize(("joins_ids", "expected"), [(True, "c"), (False, "ac")])
+@pytest.mark.parametrize(("accepted", "refused"), [("12_R", "12_L"), ("12 right", "012"), ("007", "7")])
+def test_objection_reaches_the_other_side_unless_joining_is_off(read, accepted, refused, joins_ids, expected):
+    rows = f"a.png,x,{accepted},yes", f"b.png,x,{refused},no", "c.png,x,13_R,yes"
+    assert kept(read(*rows, joins_ids=joins_ids)) == expected
+
+
+@pytest.mark.usefixtures("dicom_files")
+@pytest.mark.parametrize("placeholder", ["unknown", "ANONYMOUS", "xxx"])
+def test_objector_under_a_placeholder_is_found_by_the_header_or_is_an_error(read, placeholder):
+    rows = "d/a/a.dcm,x,P1,yes", f"d/b/b.dcm,x,{placeholder},no", f"d/c/c.dcm,x,{placeholder},yes"
+    assert kept(read(*rows, others="d/{0}/{0}.dcm,y,{0},yes")) == "c"
+    with pytest.raises(DataError, match="row 2: a patient objects, but cannot be found"):
+        read(f"b.png,x,{placeholder},no")
+
+
 @pytest.mark.parametrize("column", ["reader", "SeriesDescription", "Einwilligung"])
 def test_name_of_the_consent_column_makes_no_difference(read, column):
     options = {"header": f"file,label,patient,{column}", "consent": {column: "yes"}, "classes": CASES}
@@ -160,10 +176,10 @@ def test_objection_of_an_unknown_patient_is_an_error(read, tmp_path, objection):
 
 
 def test_objection_that_takes_over_a_fifth_is_an_error_unless_all_its_rows_refuse(read):
-    rows = [f"{name}.png,x,unknown,yes" for name in "abc"]
+    rows = [f"{name}.png,x,0,yes" for name in "abc"]
     with pytest.raises(DataError, match=r"row 5: .* over a fifth"):
-        read(*rows, "gone.png,x,unknown,no")
-    assert kept(read(*rows[:2], "gone.png,x,unknown,no")) == ""
+        read(*rows, "gone.png,x,0,no")
+    assert kept(read(*rows[:2], "gone.png,x,0,no")) == ""
     assert kept(read(*(row.replace("yes", "no") for row in rows))) == ""
 
 
@@ -220,7 +236,7 @@ def test_case_with_an_image_without_an_id_is_an_error(read):
 @pytest.mark.parametrize("refusals", [1, 3])
 def test_rows_that_would_inherit_a_yes_count_towards_the_fifth(read, refusals):
     with pytest.raises(DataError, match=r"row 2: .* 5 images .*over a fifth"):
-        read(*[",,unknown,no"] * refusals, *(f"{file},x,unknown," for file in FILES))
+        read(*[",,0,no"] * refusals, *(f"{file},x,0," for file in FILES))
 
 
 def test_refusal_without_a_file_that_matches_nobody_is_named(read):
@@ -265,7 +281,13 @@ def test_report_shows_few_values_of_a_shifted_column_and_no_long_one(read):
     ("header", "others", "options", "scope"),
     [
         ("file,lesion_id", "{0}.png,{0}", {}, "lesion, by the column 'lesion_id'"),
-        ("file,Fallnummer", "{0}.png,{0}", {"columns": {"patient": "Fallnummer"}}, "examination, by the column 'Fall"),
+        (
+            "file,Fallnummer",
+            "{0}.png,{0}",
+            {"columns": {"patient": "Fallnummer"}},
+            "patient, by the column 'Fallnummer'",
+        ),
+        ("file,Case", "{0}.png,{0}", {"columns": {"patient": "Case"}}, "patient, by the column 'Case'"),
         ("file,MRN", "{0}.png,{0}", {"columns": {"patient": "MRN"}}, "patient, by the column 'MRN'"),
         ("file,study_id", "{0}.png,{0}", {"columns": {"patient": "study_id"}}, "patient, by the column 'study_id'"),
         ("file,lesion,group", "{0}.png,{0},{0}", {"columns": {"patient": "group"}}, "patient, by the column 'group'"),
@@ -389,23 +411,23 @@ def copies(tmp_path):
 @pytest.mark.parametrize(
     ("rows", "expected"),
     [
-        ("d/a.dcm,x,P1,no,PA", "c"),
-        ("d/a,x,P1,no,PA", "c"),
-        ("d/a.dcm,x,,no,PA", "c"),
-        ("d/a.dcm,x,P1,yes,PA d/e.dcm,x,p-1,no,PA", "c"),
-        ("d/a.dcm,x,P1,,PA ,,P1,no,", "c"),
-        ("d/a,x,P1,yes,LL ,,P1,no,", "c"),
-        ("d/a.dcm,x,,,PA ,,a,no,", "c"),
+        ("d/a.dcm,x,P1,no,PA", ""),
+        ("d/a,x,P1,no,PA", ""),
+        ("d/a.dcm,x,,no,PA", ""),
+        ("d/a.dcm,x,P1,yes,PA d/e.dcm,x,p-1,no,PA", ""),
+        ("d/a.dcm,x,P1,,PA ,,P1,no,", ""),
+        ("d/a,x,P1,yes,LL ,,P1,no,", ""),
+        ("d/a.dcm,x,,,PA ,,a,no,", ""),
         ("d/a.dcm,x,P1,,PA", "bc"),
         ("d/a.dcm,x,P1,yes,LL", "bc"),
         ("d/e.dcm,x,P1,no,PA", "bc"),
     ],
 )
-def test_objection_excludes_a_copy_but_not_its_owners_other_image(read, rows, expected):
+def test_objection_excludes_the_patient_who_has_a_copy(read, rows, expected):
     options = {"header": f"{HEADER},view", "others": "{0}.png,y,{0},yes,PA", "select": {"view": "PA"}}
     dataset = read("d/b.dcm,x,P2,yes,PA", "d/c.dcm,x,P2,yes,PA", *rows.split(), **options)
     assert kept(dataset) == expected
-    assert any("objector's: row 2 (objection in row" in warning for warning in warnings(dataset)) == (expected == "c")
+    assert any("row 2 (objection in row" in warning for warning in warnings(dataset)) == (not expected)
 
 
 @pytest.mark.usefixtures("copies")
@@ -413,11 +435,11 @@ def test_copy_is_found_in_a_list_of_patients(read):
     assert kept(read("a,x,no", "b,x,yes", "c,x,yes", header="patient,label,consent", others="{},y,yes")) == "c"
 
 
-def test_copy_leaves_its_case(read, tmp_path):
+def test_copy_excludes_its_whole_case(read, tmp_path):
     for name, colour in {"p/a": 1, "q/b": 1, "q/c": 2}.items():
         Image.new("L", (8, 8), colour).save(create_manifest(tmp_path, "", f"{name}.png").parent / f"{name}.png")
     dataset = read("p,x,P1,no", "q,x,P2,yes", classes=CASES)
-    assert [record.image_refs for record in dataset if record.group == "P2"] == [((tmp_path / "q/c.png", 0),)]
+    assert kept(dataset) == ""
 
 
 @pytest.mark.usefixtures("copies")

@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 
 from datavector.data import ImageRecord, ManifestOptions
-from datavector.data.index.loader import read_records
 from datavector.labels import Classes
 from tests.datavector.data.conftest import WriteSeries
+from tests.datavector.data.index.manifests import read_records
 from tests.files.dicom import write_dicom
 
 CASES = ManifestOptions(classes=Classes(("x", "y"), max_images=64))

@@ -6,8 +6,8 @@ import pytest
 
 from datavector.data import ManifestOptions
 from datavector.data.index.image_folder import count_ignored_files, read_folder
-from datavector.data.index.loader import read_records
 from datavector.errors import DataError, UnreadableData
+from tests.datavector.data.index.manifests import read_records
 
 
 def touch(root: Path, *names: str) -> None:
@@ -119,7 +119,7 @@ def test_unlistable_folder_is_named_in_error_unless_it_is_patient_folder(
 
 def test_brain_mri_dataset_gives_same_records_from_folder_and_manifest(shared_dataset: Callable[[str], Path]) -> None:
     root = shared_dataset("brain-mri")
-    assert sorted(read_folder(root)) == read_records(root / "manifest.csv")
+    assert sorted(row.record for row in read_folder(root)) == read_records(root / "manifest.csv")
 
 
 @pytest.fixture

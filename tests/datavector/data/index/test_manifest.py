@@ -6,12 +6,11 @@ from unicodedata import normalize
 import pytest
 
 from datavector.data import ImageDataset, ImageRecord, ManifestOptions
-from datavector.data.index.loader import read_records
 from datavector.data.index.manifest import write_manifest
 from datavector.data.records import require_known_labels
 from datavector.errors import DataError, UnreadableData, UsageError
 from datavector.labels import Classes
-from tests.datavector.data.index.manifests import create_manifest
+from tests.datavector.data.index.manifests import create_manifest, read_records
 
 
 def labels_by_path(path: Path, options: ManifestOptions = ManifestOptions()) -> dict[str, str]:  # noqa: B008
@@ -297,7 +296,7 @@ def test_na_strings_are_blank_as_patient_or_split_but_valid_as_label(tmp_path: P
     ]
 
 
-def test_similar_patient_ids_stay_separate_and_produce_note(tmp_path: Path) -> None:
+def test_similar_patient_ids_are_one_patient_and_produce_note(tmp_path: Path) -> None:
     names = ("0012", "12", "12.0", "P-1", "p 1", "1.000", "1000", "1.1", "11", "Ann", "Anne")
     path = create_manifest(tmp_path, "file;label;patient\n")
     notes = list[str]()
@@ -305,8 +304,10 @@ def test_similar_patient_ids_stay_separate_and_produce_note(tmp_path: Path) -> N
         (tmp_path / f"{position}.png").touch()
         with path.open("a") as file:
             file.write(f"{position}.png;x;{name}\n")
-    assert len({record.group for record in read_records(path, add_note=notes.append)}) == len({*names} - {"12.0"})
-    assert [note[:43] for note in notes] == ["3 patients seem to be written in several wa"]
+    records = read_records(path, add_note=notes.append)
+    assert {record.group for record in records} == {*names} - {"12.0"}
+    assert {record.patient for record in records} == {"0012", "P-1", "1.000", "1.1", "11", "Ann", "Anne"}
+    assert [note[:11] for note in notes] == ["3 patients "]
 
 
 def test_total_row_error_suggests_removing_the_row(tmp_path: Path) -> None:

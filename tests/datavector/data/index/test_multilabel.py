@@ -6,12 +6,11 @@ from pathlib import Path
 import pytest
 
 from datavector.data import ManifestOptions
-from datavector.data.index.loader import read_records
 from datavector.data.records import assign_splits, collect_classes, count_classes, require_known_labels
 from datavector.errors import DataError, UnreadableData, UsageError
 from datavector.labels import Classes, multilabel_classes
 from datavector.utils import names
-from tests.datavector.data.index.manifests import create_manifest
+from tests.datavector.data.index.manifests import create_manifest, read_records
 
 FINDINGS = ("effusion", "nodule")
 OPTIONS = ManifestOptions(classes=multilabel_classes(FINDINGS))

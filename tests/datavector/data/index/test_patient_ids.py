@@ -6,8 +6,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from datavector.data.index.loader import read_records
 from datavector.errors import DataError
+from tests.datavector.data.index.manifests import read_records
 from tests.files.dicom import write_dicom
 
 LABELS = ("normal", "cancer")

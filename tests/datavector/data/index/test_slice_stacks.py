@@ -12,8 +12,8 @@ from pydicom.uid import EnhancedMRImageStorage
 
 from datavector.data import ImageRecord, ManifestOptions
 from datavector.data.index.case_grouping import find_case
-from datavector.data.index.loader import read_records
 from datavector.labels import Classes
+from tests.datavector.data.index.manifests import read_records
 from tests.files.dicom import write_dicom
 
 CASES = ManifestOptions(classes=Classes(max_images=64))

@@ -12,10 +12,9 @@ import numpy as np
 import pytest
 
 from datavector.data import ManifestOptions
-from datavector.data.index.loader import read_records
 from datavector.errors import DataError, UnreadableData
 from datavector.labels import Classes
-from tests.datavector.data.index.manifests import create_manifest
+from tests.datavector.data.index.manifests import create_manifest, read_records
 from tests.files.dicom import write_dicom
 from tests.files.workbooks import EMPTY_RESULT, ERROR_VALUE, FAILED_FORMULA, NO_RESULT, ZERO_RESULT, write_workbook
 

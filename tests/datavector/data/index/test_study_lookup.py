@@ -4,10 +4,10 @@ import numpy as np
 import pytest
 
 from datavector.data import ImageRecord, ManifestOptions
-from datavector.data.index.loader import read_records
 from datavector.data.index.study_lookup import find_studies
 from datavector.data.io.dicom import read_dicom_info
 from datavector.errors import UnreadableData
+from tests.datavector.data.index.manifests import read_records
 from tests.files.dicom import write_dicom
 
 

@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 
 from datavector.data import ImageRecord, ManifestOptions
-from datavector.data.index.loader import read_records
 from datavector.data.records import assign_splits
 from datavector.errors import UsageError
+from tests.datavector.data.index.manifests import read_records
 
 
 def read_subgroups(folder: Path, *columns: str) -> list[Mapping[str, str]]:
