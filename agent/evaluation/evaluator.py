@@ -32,7 +32,7 @@ from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.backbones.factory import load_weights
 from datavector.data import DecodedImages, ImageRecord
-from datavector.errors import ReleaseError
+from datavector.errors import MessageTooLarge, ReleaseError
 from datavector.evaluation.patient_counts import (
     MAX_SUBGROUPS,
     PatientEvaluation,
@@ -58,6 +58,7 @@ from datavector.wire.causes import Cause
 from datavector.wire.evaluation_reports import write_evaluation
 from datavector.wire.names import EvaluationReport
 from datavector.wire.poll_reply import PollReply
+from datavector.wire.upload_chunks import require_fits
 
 logger = logging.getLogger(__name__)
 
@@ -121,6 +122,7 @@ class ReleaseEvaluator:
         """
         try:
             report = self._build_report(poll)
+            _require_sendable(report)
         except EvaluationDeclined as declined:
             logger.warning("declined to evaluate %s: %s", poll.version, declined)
             reply = self._send(EvaluationReport(version=poll.version, refusal=declined.cause))
@@ -149,7 +151,7 @@ class ReleaseEvaluator:
             raise EvaluationDeclined(
                 "it is of another base model", remedy="start the agent again", cause=Cause.OTHER_BASE
             )
-        ood_detector = read_ood_detector(poll, self.base)
+        ood_detector = fetch_ood_detector(self.client, poll, self.base, self.state.evaluation_folder)
         network = self._load_release(poll)
         report = EvaluationReport(version=poll.version)
         images = self.load_images(self.held_out)
@@ -320,14 +322,26 @@ def _round_up(number: int, step: int) -> int:
     return (number + step - 1) // step * step
 
 
-def read_ood_detector(poll: PollReply, base: BaseModelFolder) -> OodDetector | None:
-    """Decode the release's out-of-distribution detector; None if it has none.
+def _require_sendable(report: EvaluationReport) -> None:
+    try:
+        require_fits(report, "the report")
+    except MessageTooLarge as error:
+        raise EvaluationDeclined(error.message, remedy=error.remedy, cause=Cause.TOO_LARGE) from error
+
+
+def fetch_ood_detector(client: Client, poll: PollReply, base: BaseModelFolder, folder: Path) -> OodDetector | None:
+    """Download and decode the release's out-of-distribution detector; None if it has none.
 
     Raises:
         EvaluationDeclined: the detector does not match the base model's features.
     """
+    if poll.ood_detector is None:
+        return None
+    path = client.fetch(poll.ood_detector.file, folder / "detector", weights_of=poll.version)
+    packed = path.read_bytes()
+    path.unlink()
     try:
-        return OodDetector.unpack(poll.ood_detector, base, poll.ood_block) if poll.ood_detector else None
+        return OodDetector.unpack(packed, base, poll.ood_detector.block)
     except ReleaseError as error:
         raise EvaluationDeclined(error.message, remedy=error.remedy) from error
 

@@ -7,7 +7,6 @@ import logging
 from contextlib import suppress
 
 from agent.consent.answers import Answers
-from agent.identity import Identity
 from agent.participant.notices import report_notices
 from agent.patient.scheduling import follow_account
 from agent.releases.confirmation import write_confirmation
@@ -17,7 +16,7 @@ from agent.runtime import Agent
 from datavector.errors import DiskFull
 from datavector.release import CONFIRMATION_FILE
 from datavector.release.personalised import release_of
-from datavector.wire.poll_reply import PollReply
+from datavector.wire.poll_reply import PollReply, vector_keys
 from datavector.wire.v1.exchange_pb2 import AgentLimits
 from datavector.wire.withdrawals import WithdrawalRecords
 
@@ -65,9 +64,8 @@ def poll_aggregator(
             logger.warning("the aggregator has withdrawn vector %s of this hospital", sha256[:16])
             end_models(agent.state)  # delete this hospital's personalised models that were built on that vector
         # An aggregator that was restored from a backup may have forgotten this hospital's withdrawals. Send them again
-        # if it does not list a withdrawn vector as withdrawn, or if it still holds withdrawn evaluation results.
-        unconfirmed = set(ledger.vectors(withdrawn=True)) - poll.withdrawn_vectors
-        unconfirmed -= Identity.read(agent.state).former_vectors
+        # if it still holds a withdrawn vector or withdrawn evaluation results.
+        unconfirmed = vector_keys(message.account.vectors).intersection(ledger.vectors(withdrawn=True))
         has_withdrawn_results = not poll.evaluated.isdisjoint(ledger.withdrawn_results())
         lacks_decision = ledger.withdrawal_records() - WithdrawalRecords.from_message(message.account)
         is_missing = bool(unconfirmed or has_withdrawn_results or lacks_erasure or lacks_decision)

@@ -32,7 +32,7 @@ from datavector.wire.names import (
     PollRequest,
     PollResponse,
 )
-from datavector.wire.upload_chunks import CHUNK_BYTES
+from datavector.wire.upload_chunks import CHUNK_BYTES, require_fits
 from datavector.wire.v1.exchange_pb2 import (
     AgentLimits,
     BeginUploadReply,
@@ -357,6 +357,7 @@ class Client(Connection):
         ledger = self._require_ledger(what)
         payload = None
         if message is not None:
+            require_fits(message, f"the {message.DESCRIPTOR.name}")
             content = message.SerializeToString(deterministic=True)
             payload = MessageToDict(message)
             bytes = len(content)

@@ -43,6 +43,7 @@ from datavector.pki.certificate import (
 )
 from datavector.wire.error_status import MAX_TRAILER_CHARS, error_trailers, status_code
 from datavector.wire.names import POLL
+from datavector.wire.upload_chunks import require_fits
 
 logger = logging.getLogger(__name__)
 
@@ -171,6 +172,8 @@ class CallGate:
                     with self._enforce_limits(method, peer.identity):
                         call = Call(peer.hospital or "", log_entry, context, self._limits.idle_timeout_seconds)
                         reply = await self._run_until_denied(peer, _invoke(handler, call, is_unary=is_unary))
+                    if reply is not None:
+                        require_fits(reply, f"the reply to {method}")
                     self._access_log.log_end(log_entry)
                     return reply
                 except grpc.aio.AbortError:

@@ -9,6 +9,7 @@ Tests: tests/aggregator/receiver/test_uploads.py, tests/aggregator/store/test_in
 import logging
 from collections.abc import Iterable, Sequence
 from datetime import datetime
+from operator import attrgetter
 from pathlib import Path
 
 from aggregator.control.planning.revocation import mark_withdrawn, revoke_affected
@@ -25,6 +26,7 @@ from datavector.wire.v1.exchange_pb2 import SentVector, WithdrawRequest
 logger = logging.getLogger(__name__)
 
 MAX_VECTORS_PER_WITHDRAWAL = 10_000
+MAX_WITHDRAWN_PER_REPLY = 1_000
 MAX_UNVERIFIED_WITHDRAWALS = 200  # per hospital, of vectors that the aggregator never received
 
 
@@ -89,12 +91,18 @@ class ResourceView(ResourceReader):
         return self._inbox.withdrawal(hospital, f"sha256:{sha256}")
 
     def withdrawn_vectors(self, hospital: str) -> list[SentVector]:
-        """Return a hospital's withdrawn vectors, whether the hospital or an administrator withdrew them."""
+        """Return a hospital's withdrawn vectors, oldest first, whether it or an administrator withdrew them."""
         return [
             SentVector(base_digest=withdrawal.base_model_ref, sha256=withdrawal.digest.removeprefix("sha256:"))
-            for withdrawal in self._inbox.withdrawn().values()
+            for withdrawal in sorted(self._inbox.withdrawn().values(), key=attrgetter("withdrawn_at", "digest"))
             if withdrawal.hospital == hospital
         ]
+
+    def last_withdrawn(self, hospital: str, without: Iterable[SentVector] = ()) -> list[SentVector]:
+        """Return as many of a hospital's last withdrawn vectors as a reply takes."""
+        known = {vector.sha256 for vector in without}
+        vectors = [vector for vector in self.withdrawn_vectors(hospital) if vector.sha256 not in known]
+        return vectors[-MAX_WITHDRAWN_PER_REPLY:]
 
     def departed_hospitals(self) -> set[str]:
         """Return the hospitals that have withdrawn, and have no vector with consent."""

@@ -83,6 +83,7 @@ from datavector.wire.v1.exchange_pb2 import (
     DescribeReleaseRequest,
     DescribeReply,
     DescribeRequest,
+    Detector,
     FetchRequest,
     FileInfo,
     LostModel,
@@ -336,7 +337,10 @@ class Receiver:
                 files = _base_files(await self._require_base(request.base_digest))
             case "visit":  # the name of a version whose weights are fetched for evaluation or retraining
                 name = self._require_available(version_of(request.visit)).name
-                files = {path.name: path for path in (self.store.weights(name), self.store.start_weights(name))}
+                paths = [self.store.weights(name), self.store.start_weights(name)]
+                if detector := self.store.find_ood_detector(name):
+                    paths.append(detector[0])
+                files = {path.name: path for path in paths}
             case "release":
                 files = self._release_files(request.release)
             case _:
@@ -462,7 +466,7 @@ class Receiver:
         self._wake()
         call.add_log_fields(vectors=vectors, revoked=versions, reason=request.reason)
         reply.account.CopyFrom(self._accounts.describe(call.hospital))
-        reply.withdrawn.extend(self.resources.withdrawn_vectors(call.hospital))
+        reply.withdrawn.extend(self.resources.last_withdrawn(call.hospital, without=request.sent))
         return reply
 
     def _keep_withdrawals(
@@ -541,7 +545,7 @@ class Receiver:
         reply = PollResponse(
             poll_seconds=max(round(self.settings.limits.poll_seconds), 1),
             revoked=self.resources.revoked_among(request.held),
-            withdrawn=Withdrawn(vectors=self.resources.withdrawn_vectors(hospital)) if hospital else None,
+            withdrawn=Withdrawn(vectors=self.resources.last_withdrawn(hospital)) if hospital else None,
             awaits_withdrawals=hospital in RestoreHold.read(self.store).marks,
         )
         if hospital:
@@ -598,23 +602,26 @@ class Receiver:
         version = next(
             (version for version in candidates if self._evaluations.is_due(hospital, version, corrected)), None
         )
-        weights = await self._describe_weights(version, self.store.weights(version.name)) if version else None
-        if version is None or weights is None:
+        if version is None:
+            return
+        detector = None
+        if stored := self.store.find_ood_detector(version.name):
+            path, block = stored
+            detector = Detector(file=await self._describe_weights(version, path), block=block)
+        # Last, because it fails if the version is being deleted, which may have taken the detector.
+        weights = await self._describe_weights(version, self.store.weights(version.name))
+        if weights is None:
             return
         reply.version = version.name
         reply.base_digest = version.spec.base_model_ref
         reply.weights.CopyFrom(weights)
         reply.generation = version.spec.generation
         reply.untrained.extend((self.store.report(version.name) or {}).get("untrained", ()))
-        detector, block = self.store.load_ood_detector(version.name)
-        if block:
-            reply.block_detector.detector = detector
-            reply.block_detector.block = block
-        else:
-            reply.familiar = detector
+        if detector:
+            reply.detector.CopyFrom(detector)
 
     async def _describe_weights(self, version: ModelVersion, path: Path) -> FileInfo | None:
-        """Describe one of a version's weights files. Return None if it is missing, or withheld after a restore.
+        """Describe a file of a version's model. Return None if it is missing, or withheld after a restore.
 
         Raises:
             TryAgain: The version was retired since the caller chose it. Another poll gets its successor.

@@ -14,6 +14,7 @@ class Cause(StrEnum):
     INVALID_REQUEST = "an invalid request"
     IMAGES = "its images"
     TOO_FEW = "too few images"
+    TOO_LARGE = "too large a report"
     NOT_REJOINED = "it has yet to rejoin"
     DISK = "a full or failing disk"
     GPU = "a busy GPU"

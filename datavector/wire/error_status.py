@@ -13,6 +13,7 @@ from datavector.errors import (
     CertificateError,
     DataVectorError,
     Denied,
+    MessageTooLarge,
     OtherVersion,
     Refused,
     TryAgain,
@@ -35,7 +36,7 @@ _ERROR_BY_STATUS_CODE: dict[grpc.StatusCode, type[DataVectorError]] = {
     grpc.StatusCode.UNKNOWN: Unreachable,
     grpc.StatusCode.INTERNAL: Unreachable,
     grpc.StatusCode.ABORTED: TryAgain,
-    grpc.StatusCode.RESOURCE_EXHAUSTED: TryAgain,
+    grpc.StatusCode.RESOURCE_EXHAUSTED: MessageTooLarge,  # a full disk and a quota have trailers
     grpc.StatusCode.UNAUTHENTICATED: CertificateError,
     grpc.StatusCode.PERMISSION_DENIED: Denied,
     grpc.StatusCode.UNIMPLEMENTED: OtherVersion,

@@ -44,6 +44,8 @@ def referenced_files(reply: Message) -> Iterator[tuple[FetchRequest, FileInfo]]:
             for version, weights in ((reply.version, reply.weights), (reply.network.version, reply.network.weights)):
                 if version:
                     yield FetchRequest(visit=version, file=weights.name), weights
+            if reply.version and reply.HasField("detector"):
+                yield FetchRequest(visit=reply.version, file=reply.detector.file.name), reply.detector.file
         case DescribeReleaseReply():  # the files of a release folder: ONNX model, reports and signature
             for file in reply.files:
                 yield FetchRequest(release=reply.version, file=file.name), file

@@ -4,7 +4,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from datavector.wire.names import PollResponse
-from datavector.wire.v1.exchange_pb2 import Account, FileInfo, Network, NextUpdate, Notice, SentVector
+from datavector.wire.v1.exchange_pb2 import Account, Detector, FileInfo, Network, NextUpdate, Notice, SentVector
 
 
 def start_label(version: str, replaced_sequence: int) -> str:
@@ -56,20 +56,16 @@ class RetrainingRequest:
 class PollReply:
     """What the aggregator asks of a hospital, and what it has revoked or withdrawn.
 
-    Nothing is validated here: `ood_detector` stays encoded, because its shape depends on the base model, and a
-    hospital that cannot decode it must still learn of revocations.
-
     Attributes:
         version: the release to evaluate; empty if there is no new one.
         base_digest: the base model of that release.
         weights: the file of its weights.
         generation: that of the release, which has had one merge more.
-        ood_detector: the release's out-of-distribution detector, for `OodDetector.unpack`; empty if it has none.
-        ood_block: the block whose features that detector reads; 0 for the head's inputs.
+        ood_detector: the release's out-of-distribution detector; None if it has none.
         retraining: None if no retraining is requested.
         awaits_cohort: the hospital's vector enters a model only after other hospitals have sent new ones.
         revoked: the revoked or unknown versions among those that the poll named.
-        withdrawn_vectors: base digest and SHA-256 of each withdrawn vector of the hospital. None if the reply
+        withdrawn_vectors: base digest and SHA-256 of the hospital's last withdrawn vectors. None if the reply
             does not say; an empty set means that the aggregator knows of no withdrawal.
         account: the hospital's uploads and erasures, as the aggregator has them; None if the reply does not say.
         awaits_withdrawals: the aggregator was restored, and needs this hospital's withdrawals, even if there are none.
@@ -84,8 +80,7 @@ class PollReply:
     base_digest: str
     weights: FileInfo
     generation: int
-    ood_detector: bytes
-    ood_block: int
+    ood_detector: Detector | None
     retraining: RetrainingRequest | None
     awaits_cohort: bool
     revoked: tuple[str, ...]
@@ -105,8 +100,7 @@ class PollReply:
             base_digest=message.base_digest,
             weights=message.weights,
             generation=message.generation,
-            ood_detector=message.block_detector.detector or message.familiar,
-            ood_block=message.block_detector.block,
+            ood_detector=message.detector if message.HasField("detector") else None,
             retraining=_retraining_request(message),
             awaits_cohort=message.alone,
             revoked=tuple(message.revoked),

@@ -5,16 +5,25 @@ Protobuf would copy each chunk four more times, which adds about 10% to an uploa
 An upload streams a vector as `UploadRequest` messages: one `open`, the chunks, and one `final`.
 """
 
-from google.protobuf.message import DecodeError
+from google.protobuf.message import DecodeError, Message
 
-from datavector.errors import ProtocolError
+from datavector.errors import MessageTooLarge, ProtocolError
 from datavector.wire.v1.exchange_pb2 import UploadRequest
 
 CHUNK_BYTES = 1 << 20
-MAX_MESSAGE_BYTES = CHUNK_BYTES + (64 << 10)  # a chunk or an evaluation report, plus overhead
+MAX_MESSAGE_BYTES = 4 << 20  # gRPC's default; it takes a withdrawal of 29,000 vectors
 
 # The field tag and length that precede the payload of every full-size chunk.
 _CHUNK_PREFIX = UploadRequest(chunk=bytes(CHUNK_BYTES)).SerializeToString()[:-CHUNK_BYTES]
+
+
+def require_fits(message: Message, what: str) -> None:
+    """Raise MessageTooLarge if neither a call nor an offline bundle can carry a message."""
+    if (size := message.ByteSize()) > MAX_MESSAGE_BYTES:
+        raise MessageTooLarge(
+            f"{what} has {size:,} bytes, and a message may have {MAX_MESSAGE_BYTES:,}",
+            remedy="tell the aggregator's team; another attempt will not help",
+        )
 
 
 def serialize_chunk(data: bytes) -> bytes:

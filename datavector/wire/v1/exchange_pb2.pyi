@@ -357,7 +357,7 @@ class AgentLimits(_message.Message):
     def __init__(self, retraining_refusal: _Optional[str] = ..., max_generation: _Optional[int] = ..., evaluation_refusal: _Optional[str] = ..., digest: _Optional[str] = ..., failure: _Optional[str] = ..., training_refusal: _Optional[str] = ...) -> None: ...
 
 class BeginVisitReply(_message.Message):
-    __slots__ = ("version", "base_digest", "weights", "poll_seconds", "revoked", "network", "withdrawn", "anew", "familiar", "alone", "block_detector", "next_update", "notices", "evaluated", "untrained", "awaits_withdrawals", "generation", "account")
+    __slots__ = ("version", "base_digest", "weights", "poll_seconds", "revoked", "network", "withdrawn", "anew", "alone", "detector", "next_update", "notices", "evaluated", "untrained", "awaits_withdrawals", "generation", "account")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     BASE_DIGEST_FIELD_NUMBER: _ClassVar[int]
     WEIGHTS_FIELD_NUMBER: _ClassVar[int]
@@ -366,9 +366,8 @@ class BeginVisitReply(_message.Message):
     NETWORK_FIELD_NUMBER: _ClassVar[int]
     WITHDRAWN_FIELD_NUMBER: _ClassVar[int]
     ANEW_FIELD_NUMBER: _ClassVar[int]
-    FAMILIAR_FIELD_NUMBER: _ClassVar[int]
     ALONE_FIELD_NUMBER: _ClassVar[int]
-    BLOCK_DETECTOR_FIELD_NUMBER: _ClassVar[int]
+    DETECTOR_FIELD_NUMBER: _ClassVar[int]
     NEXT_UPDATE_FIELD_NUMBER: _ClassVar[int]
     NOTICES_FIELD_NUMBER: _ClassVar[int]
     EVALUATED_FIELD_NUMBER: _ClassVar[int]
@@ -384,9 +383,8 @@ class BeginVisitReply(_message.Message):
     network: Network
     withdrawn: Withdrawn
     anew: Network
-    familiar: bytes
     alone: bool
-    block_detector: BlockDetector
+    detector: Detector
     next_update: NextUpdate
     notices: _containers.RepeatedCompositeFieldContainer[Notice]
     evaluated: _containers.RepeatedScalarFieldContainer[str]
@@ -394,7 +392,7 @@ class BeginVisitReply(_message.Message):
     awaits_withdrawals: bool
     generation: int
     account: Account
-    def __init__(self, version: _Optional[str] = ..., base_digest: _Optional[str] = ..., weights: _Optional[_Union[FileInfo, _Mapping]] = ..., poll_seconds: _Optional[int] = ..., revoked: _Optional[_Iterable[str]] = ..., network: _Optional[_Union[Network, _Mapping]] = ..., withdrawn: _Optional[_Union[Withdrawn, _Mapping]] = ..., anew: _Optional[_Union[Network, _Mapping]] = ..., familiar: _Optional[bytes] = ..., alone: _Optional[bool] = ..., block_detector: _Optional[_Union[BlockDetector, _Mapping]] = ..., next_update: _Optional[_Union[NextUpdate, _Mapping]] = ..., notices: _Optional[_Iterable[_Union[Notice, _Mapping]]] = ..., evaluated: _Optional[_Iterable[str]] = ..., untrained: _Optional[_Iterable[str]] = ..., awaits_withdrawals: _Optional[bool] = ..., generation: _Optional[int] = ..., account: _Optional[_Union[Account, _Mapping]] = ...) -> None: ...
+    def __init__(self, version: _Optional[str] = ..., base_digest: _Optional[str] = ..., weights: _Optional[_Union[FileInfo, _Mapping]] = ..., poll_seconds: _Optional[int] = ..., revoked: _Optional[_Iterable[str]] = ..., network: _Optional[_Union[Network, _Mapping]] = ..., withdrawn: _Optional[_Union[Withdrawn, _Mapping]] = ..., anew: _Optional[_Union[Network, _Mapping]] = ..., alone: _Optional[bool] = ..., detector: _Optional[_Union[Detector, _Mapping]] = ..., next_update: _Optional[_Union[NextUpdate, _Mapping]] = ..., notices: _Optional[_Iterable[_Union[Notice, _Mapping]]] = ..., evaluated: _Optional[_Iterable[str]] = ..., untrained: _Optional[_Iterable[str]] = ..., awaits_withdrawals: _Optional[bool] = ..., generation: _Optional[int] = ..., account: _Optional[_Union[Account, _Mapping]] = ...) -> None: ...
 
 class Notice(_message.Message):
     __slots__ = ("work", "subject", "reason")
@@ -414,13 +412,13 @@ class Notice(_message.Message):
     reason: str
     def __init__(self, work: _Optional[_Union[Notice.Work, str]] = ..., subject: _Optional[str] = ..., reason: _Optional[str] = ...) -> None: ...
 
-class BlockDetector(_message.Message):
-    __slots__ = ("detector", "block")
-    DETECTOR_FIELD_NUMBER: _ClassVar[int]
+class Detector(_message.Message):
+    __slots__ = ("file", "block")
+    FILE_FIELD_NUMBER: _ClassVar[int]
     BLOCK_FIELD_NUMBER: _ClassVar[int]
-    detector: bytes
+    file: FileInfo
     block: int
-    def __init__(self, detector: _Optional[bytes] = ..., block: _Optional[int] = ...) -> None: ...
+    def __init__(self, file: _Optional[_Union[FileInfo, _Mapping]] = ..., block: _Optional[int] = ...) -> None: ...
 
 class Withdrawn(_message.Message):
     __slots__ = ("vectors",)

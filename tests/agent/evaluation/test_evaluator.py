@@ -23,6 +23,7 @@ from datavector.training.inference import run_inference
 from datavector.wire.causes import Cause
 from datavector.wire.names import PollResponse
 from datavector.wire.poll_reply import PollReply
+from datavector.wire.upload_chunks import MAX_MESSAGE_BYTES
 from tests.agent.conftest import VERSION, AggregatorWithVector
 from tests.datavector.training.samples import noisy_colours
 
@@ -125,15 +126,16 @@ def test_patient_flow_counts_a_patient_with_several_labels_once(aggregator, eval
 
 
 def test_ood_patients_are_counted_separately_from_confusion_matrix(aggregator, evaluate):
-    offer = aggregator.release()
+    aggregator.release()
     network = build_model(aggregator.base)
     load_weights(network, aggregator.base, aggregator.receiver.store.weights(VERSION))
     outputs = run_inference(network, aggregator.base, VALIDATION.images)
     norms = np.linalg.norm(outputs.features.numpy(), axis=1)
     is_ood = norms > np.sort(norms)[-3]
     empty = np.empty((0, aggregator.base.features), FLOAT)
-    offer.familiar = OodDetector(empty[:0].sum(axis=0), empty, float(np.sort(norms)[-3:-1].mean() ** -2)).pack()
-    evaluate(offer, min_class_size=3)
+    detector = OodDetector(empty[:0].sum(axis=0), empty, float(np.sort(norms)[-3:-1].mean() ** -2))
+    aggregator.receiver.store.save_ood_detector(VERSION, detector)
+    evaluate(aggregator.release(), min_class_size=3)
     counts = aggregator.receiver.store.load_evaluations(VERSION)["north"].counts
     labels = VALIDATION.labels.numpy()
     assert counts.ood_patients.tolist() == np.bincount(labels[is_ood], minlength=3).tolist()
@@ -147,12 +149,27 @@ def test_ood_patients_are_counted_separately_from_confusion_matrix(aggregator, e
     )
 
 
-def test_detector_of_a_block_is_hidden_from_older_agents_and_refused_if_the_network_lacks_it(aggregator, evaluate):
+def test_detector_that_is_larger_than_a_message_is_downloaded(aggregator, evaluate):
+    features = aggregator.base.features
+    zeros = np.zeros((MAX_MESSAGE_BYTES // (4 * features) + 1, features), FLOAT)
+    aggregator.receiver.store.save_ood_detector(VERSION, OodDetector(zeros[0], zeros, 0))
+    evaluate(aggregator.release())
+    assert aggregator.receiver.store.load_evaluations(VERSION)["north"].counts.ood_patients.tolist() == [0, 0, 0]
+
+
+def test_report_that_is_too_large_is_declined(aggregator, evaluate, monkeypatch):
+    offer = aggregator.release()
+    monkeypatch.setattr("datavector.wire.upload_chunks.MAX_MESSAGE_BYTES", 400)
+    assert refusal_reason(aggregator, evaluate(offer)).startswith("the report has")
+    assert not aggregator.client.poll().version
+
+
+def test_detector_of_a_block_is_refused_if_the_network_lacks_it(aggregator, evaluate):
     zeros = np.zeros((1, aggregator.base.features), FLOAT)
     for block in (0, 4):  # a version is rebuilt after an upgrade
         aggregator.receiver.store.save_ood_detector(VERSION, OodDetector(zeros[0], zeros, 1, block))
     offer = aggregator.release()
-    assert (offer.familiar, offer.block_detector.block) == (b"", 4)
+    assert offer.detector.block == 4
     assert "detector is damaged" in refusal_reason(aggregator, evaluate(offer))
 
 
@@ -166,8 +183,9 @@ def test_local_page_states_the_limits_of_the_release(aggregator, evaluate, tmp_p
 
 
 def test_corrupt_ood_detector_is_refused(aggregator, evaluate):
+    aggregator.release()
+    (aggregator.receiver.store.version(VERSION) / "familiar").write_bytes(b"1234567")
     offer = aggregator.release()
-    offer.familiar = b"1234567"
     assert refusal_reason(aggregator, evaluate(offer)).startswith(
         "the release's out-of-distribution detector is damaged"
     )

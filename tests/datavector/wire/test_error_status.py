@@ -45,6 +45,7 @@ def test_error_with_custom_constructor_round_trips_through_grpc_status():
         (grpc.StatusCode.INTERNAL, Unreachable),
         (grpc.StatusCode.UNAUTHENTICATED, CertificateError),
         (grpc.StatusCode.UNIMPLEMENTED, OtherVersion),
+        (grpc.StatusCode.RESOURCE_EXHAUSTED, errors.MessageTooLarge),
         (grpc.StatusCode.OUT_OF_RANGE, Refused),
     ],
 )
