@@ -64,7 +64,7 @@ from datavector.errors import (
 from datavector.pki.certificate import AGGREGATOR, CertificateReport
 from datavector.status.certificate_expiry import CertificateExpiry
 from datavector.utils.digest_cache import cached_sha256
-from datavector.utils.paths import exists, is_file
+from datavector.utils.paths import exists, glob, is_file
 from datavector.wire.names import (
     POLL,
     SUBMIT_EVALUATION,
@@ -198,7 +198,9 @@ class Receiver:
         return build_deny_list_condition(deny_list.problem, deny_list.entries, hospitals=self.store.hospitals())
 
     def refresh(self) -> None:
-        """Set the gauges, remove withdrawn uploads, and reload the deny list. Wake the reconciler if that changes."""
+        """Enforce withdrawals, set the gauges, and reload the deny list. Wake the reconciler if that changes."""
+        with suppress(OSError):
+            self._unlink_revoked()
         with suppress(OSError):
             self._uploads.discard_withdrawn()
         self.metrics.count_objects(self.resources.vectors(), self.resources.versions())
@@ -213,6 +215,15 @@ class Receiver:
             hospital: timestamp for hospital, timestamp in self._last_seen.times.items() if hospital not in departed
         }
         self._save_expiry_dates()
+
+    def _unlink_revoked(self) -> None:
+        """Stop the servers that mount the store from answering with a revoked version: the operator may be down."""
+        revoked = {version.name for version in self.resources.versions() if version.status.phase is Phase.REVOKED}
+        for link in glob(self.store.root / "releases", "*") if revoked else ():
+            if link.is_symlink() and (version := link.readlink().name) in revoked:
+                link.unlink()
+                logger.warning("%s is revoked, so policy %s no longer serves it", version, link.name)
+                self._wake()
 
     def _record_call(self, peer: CertificateReport) -> None:
         hospital = peer.identity.name

@@ -224,6 +224,22 @@ def test_withdrawn_hospital_gets_no_work_and_its_report_is_refused(south, receiv
             client.submit_evaluation(EvaluationReport(version=version), small_base)
 
 
+@pytest.mark.parametrize("cause", ["withdrawal", "deadline"])
+def test_revoked_version_is_unlinked_without_the_reconciler(south, receiver, authority, tmp_path, small_base, cause):
+    for hospital in (south, Hospital(receiver, authority, tmp_path, "west")):
+        assert hospital.upload(small_base)
+    receiver.release()
+    link = receiver.store.root / "releases/small"
+    receiver.receiver.refresh()
+    assert link.is_dir()
+    if cause == "withdrawal":
+        south.withdraw()
+    else:
+        erase_last_vector(south, utc_now())
+    receiver.receiver.refresh()
+    assert not link.is_symlink()
+
+
 def test_withdrawal_without_a_name_stands_too(south, small_base):
     south.call("Withdraw")
     assert not south.upload(small_base)
