@@ -25,6 +25,7 @@ from datavector.utils.paths import is_dir
 OVERVIEW_FILE = "overview/site.json"
 DEFAULT_MODEL_FILE = "overview/usual"  # names the policy for requests that name no model
 READY = "Ready"  # the phase of a version that is built and published
+REVOKED = "Revoked"
 MODEL_ONLY_MESSAGE = (
     "This server has only the model. Ask the aggregator's operator about newer versions and participants."
 )
@@ -74,7 +75,7 @@ class Version:
     """A row of the table of model versions.
 
     Attributes:
-        since: when it became Ready, or else was created, as text.
+        since: when it was revoked, or else became Ready, or else was created, as text.
         reached: its balanced accuracy and where that was measured; "" if it has not been evaluated.
         note: its status message.
     """
@@ -92,7 +93,8 @@ class Progress:
 
     Attributes:
         contributions: what each hospital has contributed, as text.
-        missing: the hospitals without a contribution, each with the reason; "" if it has sent nothing.
+        missing: the hospitals that the update awaits, or that have no contribution, each with the reason;
+            "" if it has sent nothing.
         lists_members: whether the policy lists its expected members.
         next_steps: sentences on the update, the hospitals that it waits for, and any problems.
     """
@@ -146,7 +148,7 @@ class Overview:
         return self.alive is not None and _is_stale(self.alive)
 
     def missing_hospitals(self, model: str) -> dict[str, list[str]]:
-        """Group the hospitals that have not contributed to a model by the reason.
+        """Group the hospitals that are missing in a model or its update by the reason.
 
         Contacts are looked up here, because the aggregator does not rewrite the overview when a hospital only connects.
         """

@@ -6,6 +6,7 @@ from datetime import datetime
 from aggregator.control.planning.vector_index import VectorIndex
 from aggregator.control.status.metrics import troubles
 from aggregator.control.status.policy_status import GUARDED, MAX_NAMES_IN_MESSAGE, format_score
+from aggregator.control.status.sentence import WORK
 from aggregator.resources.common import UNIX_EPOCH
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.update import Outcome
@@ -97,12 +98,23 @@ def _progress(policy: MergePolicy, view: View, bases: Mapping[str, BaseModelFold
         missing[vector.spec.hospital] = unusable if vector.has_consent else "withdrawn"
     return Progress(
         dict(sorted(contributions.items())),
-        {name: reason for name, reason in missing.items() if name not in contributions},
+        _open_tasks(policy) | {name: reason for name, reason in missing.items() if name not in contributions},
         lists_members=bool(members),
         next_steps=[
             f"{text[0].upper()}{text[1:]}." for text in _details(policy) if text not in ("", policy.status.waiting_for)
         ],
     )
+
+
+def _open_tasks(policy: MergePolicy) -> dict[str, str]:
+    """Say what the update awaits of each hospital."""
+    update, request = policy.status.update, policy.status.training
+    tasks = {}
+    if request:
+        tasks |= dict.fromkeys(request.candidates, f"{request.top_ups} of these must train again")
+    if update and update.is_running:
+        tasks |= dict.fromkeys(update.awaited_hospitals or (), f"not {WORK[update.step]} yet in this update")
+    return tasks
 
 
 def _details(policy: MergePolicy) -> Iterator[str]:
@@ -143,7 +155,8 @@ def _describe_version(version: ModelVersion) -> str:
 
 def _version_row(version: ModelVersion) -> Version:
     status = version.status
-    since = _version_time(version)
+    is_revoked = status.phase is Phase.REVOKED
+    since = version.condition("Revoked").last_transition_time if is_revoked else _version_time(version)
     time = "" if since == UNIX_EPOCH else format_time(since)
     return Version(version.name, status.phase.value, time, _describe_score(version), status.message)
 

@@ -68,8 +68,7 @@ def _describe_step(state: PolicyState, update: UpdateStatus, now: datetime) -> s
     if not deadline and update.step is StepName.RETRAINING:
         deadline = f"{retraining_limit(state, update, now):{TIME_FORMAT}}"
     if request and request.candidates and not (awaited and deadline):
-        top_ups = format_count(request.top_ups, "top-up")
-        return _naming(f"{start}; waiting for a cohort: {top_ups} from any of {{}}", request.candidates)
+        return _naming(f"{start}; waiting for a cohort: {request.top_ups} of {{}} must train again", request.candidates)
     if awaited:
         return _naming(f"{start}; waiting for {{}}" + (f" until {deadline}" if deadline else ""), awaited)
     if request and (willing := request.hospitals.keys() - (update.declined or {})):
@@ -80,7 +79,9 @@ def _describe_step(state: PolicyState, update: UpdateStatus, now: datetime) -> s
     if len(state.first_vectors) >= state.policy.spec.trigger.min_hospitals:
         return f"{start}; waiting for a cohort{cause or ', and no other hospital accepts top-ups'}"
     sentence = f"{start}; waiting for {format_count(missing, 'more hospital')}"
-    return _naming(f"{sentence}; declined by {{}}", update.declined) if update.declined else sentence + cause
+    if update.declined:
+        return _naming(f"{sentence}; declined by {{}}", update.declined)
+    return sentence + (cause or " to join")
 
 
 def _naming(template: str, hospitals: Collection[str]) -> str:

@@ -24,7 +24,7 @@ from datavector.release.pages.population import separation_warning
 from datavector.release.pages.report_summary import describe_failed_detector, headline
 from datavector.release.personalised import PRIVACY_WARNING
 from datavector.release.schema import ReleaseInfo
-from datavector.status.overview import READY, Overview, Version, read_overview
+from datavector.status.overview import READY, REVOKED, Overview, Version, read_overview
 from datavector.templates import render
 from datavector.utils.paths import is_file
 
@@ -60,10 +60,16 @@ class WebHandlers:
         overview = await to_thread(read_overview, self._source)
         reports = await to_thread(self._reports, overview)
         if version not in reports:
-            endings = [f"{entry.name} is {entry.phase}" for entry in overview.versions if entry.name == version]
-            endings += [reason for reason in self._models.ended.values() if reason.startswith(f"{version} ")]
-            raise HTTPException(404, f"{endings[0]}, so it has no report." if endings else f"There is no {version}.")
+            raise HTTPException(404, self._explain_missing_report(version, overview))
         return FileResponse(reports[version], headers=PAGE_HEADERS)
+
+    def _explain_missing_report(self, version: str, overview: Overview) -> str:
+        entry = next((entry for entry in overview.versions if entry.name == version), None)
+        if entry and entry.phase == REVOKED:
+            return f"{version} was revoked: {entry.note}. Its copies must no longer be used, and it has no report."
+        endings = [f"{version} is {entry.phase}"] if entry else []
+        endings += [reason for reason in self._models.ended.values() if reason.startswith(f"{version} ")]
+        return f"{endings[0]}, so it has no report." if endings else f"There is no {version}."
 
     def _render(self) -> str:
         overview = read_overview(self._source)

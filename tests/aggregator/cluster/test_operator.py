@@ -25,7 +25,8 @@ def test_uploads_become_ready_version_and_withdrawal_falls_back_to_earlier_versi
     space.apply(manifest(hasty_policy(base="small", min_hospitals=3, together=1)))
     arrive(small_base, "north", "south")
     space.until(
-        lambda: waiting_for(space) == "Collecting: 2 of 3 have uploaded; waiting for 1 more hospital", why=operator.tail
+        lambda: waiting_for(space) == "Collecting: 2 of 3 have uploaded; waiting for 1 more hospital to join",
+        why=operator.tail,
     )
     assert " Collecting " in space.kubectl("get", "mergepolicies")
     arrive(small_base, "west")

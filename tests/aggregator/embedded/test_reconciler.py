@@ -175,7 +175,7 @@ async def test_withdrawal_during_merge_revokes_version_and_erases_its_files(stor
     async with reconciling(store, registry) as running:
         await asyncio.to_thread(wait_for_merge, store)
         ResourceView(store.root).withdraw("north", WithdrawRequest())
-        await running.until(lambda: running.waiting.get("brain", "").endswith("waiting for 1 more hospital"))
+        await running.until(lambda: running.waiting.get("brain", "").endswith("waiting for 1 more hospital to join"))
         await running.until(
             lambda: all(
                 data_vector.status.erased_at for data_vector in registry.vectors() if not data_vector.has_consent

@@ -79,7 +79,7 @@ def test_wait_lasts_from_before_the_first_upload_until_the_model_is_served(aggre
     sentences = aggregator.wait(lambda: aggregator.merge("north"), lambda: None, lambda: aggregator.merge("south"))
     assert sentences == [
         "small: Collecting: no vector yet; waiting for 2 hospitals",
-        "small: Collecting: 1 of 2 have uploaded; waiting for 1 more hospital",
+        "small: Collecting: 1 of 2 have uploaded; waiting for 1 more hospital to join",
         f"small: {aggregator.registry.versions()[0].name} is served",
     ]
 

@@ -18,11 +18,11 @@ from aggregator.embedded.jobs import SubprocessJobRunner
 from aggregator.embedded.registry import REGISTRY_FILE, SqliteRegistry
 from aggregator.receiver.access_log import LastSeen
 from aggregator.resources.policy import MergePolicy
-from aggregator.resources.update import UpdateStatus
+from aggregator.resources.update import TrainingRequest, UpdateStatus
 from aggregator.resources.version import ModelVersion, Phase
 from aggregator.store.files import Store
 from aggregator.store.inbox import View
-from datavector.status.overview import OVERVIEW_FILE, Hospital, Progress, Reason, Version, read_overview
+from datavector.status.overview import OVERVIEW_FILE, Hospital, Progress, Reason, Version, format_time, read_overview
 from tests.aggregator.samples import BASE, SCORE, at, evaluation, policy, vector, version, withdraw
 
 NORTH, SOUTH, EAST = vector("north"), vector("south", at=10), vector("east", at=500)
@@ -102,6 +102,20 @@ def test_expected_members_without_a_contribution_are_missing_with_the_reason():
     assert progress.missing == {"east": "vector quarantined", "left": "withdrawn", "absent": ""}
     assert progress.lists_members
     assert not progress_of(policy()).lists_members
+
+
+def test_contributors_are_missing_while_the_update_awaits_them():
+    retraining = with_update("Retraining", awaited_hospitals=("south",))
+    assert progress_of(retraining, NORTH, SOUTH).missing.keys() == {"south"}
+    request = TrainingRequest(generation=0, candidates={"north": 1, "south": 1}, top_ups=2)
+    topping_up = with_update("Collecting").with_status(training=request)
+    assert progress_of(topping_up, NORTH, SOUTH).missing.keys() == {"north", "south"}
+
+
+def test_revoked_version_is_dated_by_its_revocation():
+    _, versions = withdraw([NORTH], [FIRST], "north", at(900))
+    (row,) = build_overview(View(versions=tuple(versions)), {}).versions
+    assert row.since == format_time(at(900)) != format_time(FIRST.status.ready_at)
 
 
 def test_hospitals_of_the_old_base_model_are_missing_until_they_have_moved():

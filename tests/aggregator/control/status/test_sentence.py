@@ -34,7 +34,7 @@ def test_sentence_follows_the_trigger_without_expected_members():
     planner.ends_jobs = False
     assert planner.status.waiting_for == "Collecting: no vector yet; waiting for 2 hospitals"
     planner.upload("a")
-    assert planner.status.waiting_for == "Collecting: 1 of 2 have uploaded; waiting for 1 more hospital"
+    assert planner.status.waiting_for == "Collecting: 1 of 2 have uploaded; waiting for 1 more hospital to join"
     planner.upload("b")
     assert planner.status.waiting_for.endswith("2 of 2 have uploaded; merging at 1 Jan 00:01 UTC unless more arrive")
     planner.wait(60)
@@ -48,7 +48,7 @@ def test_step_that_lacks_a_cohort_says_whom_it_needs():
     planner = Planner.with_model()
     planner.upload("a")
     planner.have_nothing_new("bc")
-    assert planner.status.waiting_for.endswith("waiting for a cohort: 1 top-up from any of b, c")
+    assert planner.status.waiting_for.endswith("waiting for a cohort: 1 of b, c must train again")
     planner.report("bc", retraining_refusal="training.retrain")
     assert planner.status.waiting_for.endswith("waiting for a cohort, and no other hospital accepts top-ups")
 

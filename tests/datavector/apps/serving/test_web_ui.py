@@ -37,7 +37,7 @@ from datavector.status.overview import (
     read_overview,
 )
 from datavector.utils.fs import write_json
-from tests.aggregator.control.states import NORTH, SOUTH
+from tests.aggregator.control.states import NORTH, SOUTH, Planner
 from tests.aggregator.samples import BASE, at, evaluation, policy, version, withdraw
 from tests.datavector.apps.serving.conftest import Server, serving
 from tests.datavector.apps.serving.page_requests import BOUNDARY, form, get
@@ -614,7 +614,60 @@ def test_page_says_after_a_withdrawal_that_nothing_is_served_why_and_who_must_ac
         first_box = chromium.evaluate("document.querySelector('h2 + .box.bad').innerText")
         assert "not evaluated" not in chromium.evaluate("document.body.innerText")
         chromium.open(f"{server.url}/releases/{revoked.name}/report.html", width=1280)
-        assert f"{revoked.name} is Revoked, so it has no report." in chromium.evaluate("document.body.innerText")
+        text = chromium.evaluate("document.body.innerText")
+        assert ("north-1 was withdrawn" in text, "must no longer be used" in text) == (True, True)
     assert first_box.startswith("No model is served")
     assert f"{revoked.name} was revoked: north-1 was withdrawn." in first_box
     assert sentence in first_box
+
+
+@requires_chromium
+def test_page_names_who_must_act_during_an_update_and_after_a_withdrawal(chromium: Browser, tmp_path: Path):
+    planner = Planner(expectedMembers=[*"abc"])
+    missing = "[...document.querySelectorAll('dt')].find(term => term.innerText == 'Missing').nextElementSibling"
+
+    def awaited() -> list[str]:
+        state = planner.state
+        view = View(policies=(state.policy,), vectors=tuple(state.vectors), versions=state.versions)
+        build_overview(view, {BASE.digest: BASE}).write(tmp_path)
+        chromium.open(server.url, width=1280)
+        return chromium.evaluate(f"[...{missing}.querySelectorAll('strong')].map(names => names.innerText)")
+
+    (tmp_path / "releases").mkdir()
+    with serving(tmp_path, "--web") as server:
+        planner.upload("abc")
+        planner.retrain("a")
+        assert awaited() == ["b, c"]
+        planner.retrain("bc")
+        assert awaited() == ["a, b, c"]
+        planner.evaluate("abc")
+        assert awaited() == []
+        planner.withdraw("a")
+        planner.have_nothing_new("bc")
+        assert awaited() == ["a", "b, c"]
+        assert "2 of b, c must train again" in chromium.evaluate("document.body.innerText")
+        planner.top_up("b")
+        planner.top_up("c")
+        planner.finish("bc")
+        assert awaited() == ["a"]
+
+
+@requires_chromium
+@pytest.mark.parametrize(("critical", "marks"), [(FINDINGS[0], 4), (FINDINGS[1], 0)])
+def test_multilabel_results_mark_only_a_positive_for_the_critical_class(
+    chromium: Browser, image: Path, tmp_path: Path, critical: str, marks: int
+):
+    release = notice_bright(release_multilabel(tmp_path, {}), tmp_path / "with detector", limit=255)
+    content = json.loads((release / "release.json").read_bytes())
+    content["evaluation"]["byClass"] = [
+        {"points": {name: {"threshold": 2 * index} for name in ("sensitivity95", "specificity90")}}
+        for index in range(len(FINDINGS))
+    ]
+    write_json(release / "release.json", content | {"about": {"critical": critical}})
+    write_checksums(release)
+    with serving(release, "--web") as server:
+        chromium.open(f"{server.url}/classify", width=360)
+        text = submit(chromium, image, image)
+    assert text.count(f"Positive for {FINDINGS[0]}") == 4, "in the list, and with each file"
+    assert chromium.evaluate("document.querySelectorAll('mark').length") == marks
+    assert chromium.evaluate(CONTRAST)[0] >= 4.5
