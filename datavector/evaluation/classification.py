@@ -88,15 +88,6 @@ def reliability_bins(labels: ArrayLike, probabilities: ArrayLike, group_size: in
     return bins
 
 
-def calibration_error(bins: NDArray[np.float64]) -> float:
-    """Return the expected calibration error (ECE); NaN without images.
-
-    Args:
-        bins: images, correct predictions and summed confidence per confidence bin, shape (bins, 3).
-    """
-    return float(np.abs(bins[:, 1] - bins[:, 2]).sum() / bins[:, 0].sum()) if bins[:, 0].any() else math.nan
-
-
 def accuracy_margins(confusion: WeightedConfusion) -> tuple[float, float]:
     """Return the half-widths of the 95% confidence intervals of accuracy and balanced accuracy.
 

@@ -49,8 +49,21 @@ class DecisionCounts(NamedTuple):
         """Of patients with a class, those who are ruled out, or get no prediction."""
         return self.negative + (self.refused or 0)
 
+    @property
+    def cells(self) -> dict[str, str]:
+        """The known counts as text, by decision."""
+        return {decision: f"{count:,}" for decision, count in self._asdict().items() if count is not None}
+
     def __str__(self) -> str:
-        return ", ".join(f"{count:,} {decision}" for decision, count in self._asdict().items() if count is not None)
+        return ", ".join(f"{count} {decision}" for decision, count in self.cells.items())
+
+
+class NoisedDecisionCounts(DecisionCounts):
+    """Decisions on scores to which hospitals have added noise. Only the abstentions and the total are exact."""
+
+    @property
+    def cells(self) -> dict[str, str]:
+        return {name: count if name == "refused" else f"about {count}" for name, count in super().cells.items()}
 
 
 class ClassDecisions(NamedTuple):

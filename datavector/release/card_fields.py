@@ -39,6 +39,7 @@ class CardFields(Section):
     )
     inequalities: Statement = Field(default="", description="Known inequalities in health between groups of patients.")
     protocol: Statement = Field(default="", description="Where the study's protocol and its registration are.")
+    size: Statement = Field(default="", description="How the study's sample size was chosen.")
     ethics: Statement = Field(default="", description="The ethics approval, or why none is needed.")
     funding: Statement = Field(default="", description="Funding sources and conflicts of interest.")
     contact: Statement = Field(default="", description="The contact for questions.")

@@ -8,6 +8,21 @@ from datavector.utils.console import format_list
 REFERENCE_SET = "the aggregator's reference set"  # the aggregator's own labelled images; "site" in `release.json`
 ALL_HOSPITALS = "all hospitals together"
 INTERIM_WARNING = "This is an interim model: its update is still running, and the last model can be much better."
+NOISE_NOTE = "Hospitals add noise to the scores for privacy, so a count with “about” can be off by a few."
+
+
+def is_noised(release: ReleaseInfo) -> bool:
+    """Whether the release's scores have noise, which is so for all but those of the reference set."""
+    return bool(release["evaluation"].get("hospitals"))
+
+
+def format_scored(release: ReleaseInfo, count: object) -> str:
+    """Format a count that depends on the scores, such as the true positives at a threshold."""
+    return f"about {count}" if is_noised(release) else str(count)
+
+
+def format_rounded_up(count: int) -> str:
+    return f"at most {count}" if count else "0"
 
 
 def describe_untrained(labels: Sequence[str]) -> str:

@@ -83,8 +83,8 @@ class HospitalClassResults(TypedDict):
 class PatientFlowCounts(TypedDict):
     """A hospital's patient flow. All numbers except `refused` and `counted` are rounded up."""
 
-    total: int  # all patients
-    training: int  # used for training or early stopping
+    total: int  # all that the agent could use when it evaluated: with a label, and without an objection
+    training: int  # not held out, and so for training or early stopping
     heldOut: int
     leftOut: int  # held out, but excluded for a suppressed class or unreadable images
     refused: int | None  # out-of-distribution

@@ -75,7 +75,9 @@ def test_pages_count_the_decisions_of_predict(tiny_release, tmp_path, labels, ca
     assert after.decision_summary()[0] == "warn", "the labels are unrelated to the images"
 
     printed = capsys.readouterr().out
-    pages = [text_of(path.read_text(encoding="utf-8")) for path in (release / "report.html", tmp_path / "page.html")]
+    # A release marks the counts that hospitals' noise can move. These results have none.
+    paths = (release / "report.html", tmp_path / "page.html", release / "MODEL_CARD.md")
+    *pages, card = (text_of(path.read_text(encoding="utf-8")).replace("about ", "") for path in paths)
     expected = {label: count_predicted(release, before.images.records, label) for label in labels}
     assert np.sum([*expected.values()], axis=(0, 1)).all(), "every decision occurs"
     for label, (patients, others) in expected.items():
@@ -86,7 +88,7 @@ def test_pages_count_the_decisions_of_predict(tiny_release, tmp_path, labels, ca
     title = "with {}: {} positive, {} indeterminate, {} negative, {} refused".format(
         labels[-1], *expected[labels[-1]][0]
     )
-    assert all(title in text for text in (*pages, printed, (release / "MODEL_CARD.md").read_text(encoding="utf-8")))
+    assert all(title in text for text in (*pages, printed, card))
 
     # With six images per patient, only the counts by image are still those of `predict`.
     grouped = [row.replace(f",p{number},", f",p{number % 40},") for number, row in enumerate(rows, -1)]

@@ -253,6 +253,7 @@ spec:
                   site: ''
                   inequalities: ''
                   protocol: ''
+                  size: ''
                   ethics: ''
                   funding: ''
                   contact: ''
@@ -315,6 +316,11 @@ spec:
                     default: ''
                   protocol:
                     description: Where the study's protocol and its registration are.
+                    type: string
+                    maxLength: 500
+                    default: ''
+                  size:
+                    description: How the study's sample size was chosen.
                     type: string
                     maxLength: 500
                     default: ''

@@ -17,10 +17,11 @@ from datavector.apps.serving.responses import PAGE_HEADERS
 from datavector.errors import ReleaseError
 from datavector.evaluation.classification import format_with_margin
 from datavector.release.formats import has_renderable_results
-from datavector.release.formatting import model_warning
+from datavector.release.formatting import NOISE_NOTE, is_noised, model_warning
 from datavector.release.lineage import is_interim, read_description
 from datavector.release.pages.leading_auroc import describe_mean_auroc, pooling_warning
 from datavector.release.pages.population import separation_warning
+from datavector.release.pages.prediction_outcomes import served_decisions
 from datavector.release.pages.report_summary import describe_failed_detector, headline
 from datavector.release.personalised import PRIVACY_WARNING
 from datavector.release.schema import ReleaseInfo
@@ -115,7 +116,8 @@ def _summarize_release(description: ReleaseInfo) -> str:
         return f"{limits} {PRIVACY_WARNING} Its report has the results on this hospital's patients."
     auroc = f"{describe_mean_auroc(description)} {pooling_warning(description)}"
     warnings = f"{separation_warning(description)} {describe_failed_detector(description)}"
-    return f"{limits} {auroc} {headline(description).title}. {warnings}"
+    noise = NOISE_NOTE if is_noised(description) and served_decisions(description) else ""
+    return f"{limits} {auroc} {headline(description).title}. {noise} {warnings}"
 
 
 class VersionScore(NamedTuple):

@@ -10,8 +10,8 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple, cast
 
 from datavector.evaluation.roc import wilson_estimate
-from datavector.release.formatting import ALL_HOSPITALS
-from datavector.release.schema import ClassResults, HospitalClassResults, HospitalMetrics
+from datavector.release.formatting import ALL_HOSPITALS, format_rounded_up
+from datavector.release.schema import ClassResults, HospitalClassResults, HospitalMetrics, ReleaseInfo
 from datavector.utils.console import format_list
 
 MAX_ROWS = 120  # hospital rows in the threshold tables of all classes together
@@ -20,25 +20,41 @@ MAX_LISTED_CLASSES = 10  # suppressed classes that are named per hospital
 ClassRows = Sequence[tuple[str, ClassResults]]  # by class label
 HospitalRows = Sequence[tuple[str, HospitalMetrics]]  # by hospital name
 ThresholdRows = Sequence[tuple[str, HospitalClassResults]]  # of one class, by hospital name
-FlowRow = tuple[str, Mapping[str, int | None], str]  # hospital, patient flow, suppressed classes
+ROUNDED_UP = ("total", "training", "heldOut", "leftOut")  # the keys of a patient flow that are upper bounds
 
 
-def patient_flows(classes: Sequence[str], hospitals: HospitalRows) -> list[FlowRow]:
-    """Return the patient flow of each hospital that reports one, preceded by the total if there are several."""
-    rows: list[FlowRow] = []
-    for name, metrics in hospitals:
-        if metrics.get("patients"):
-            rows.append(
-                (name, cast(Mapping[str, int | None], metrics["patients"]), _suppressed_classes(classes, metrics))
-            )
-    if len(rows) < 2:
+class FlowRow(NamedTuple):
+    """A patient flow, whose `counts` are None where they are unknown, and the classes that are not reported."""
+
+    hospital: str
+    counts: Mapping[str, int | None]
+    suppressed: str
+
+    def format(self, key: str) -> str:
+        count = self.counts.get(key)
+        if count is None:
+            return "unknown"
+        return format_rounded_up(count) if key in ROUNDED_UP else str(count)
+
+
+def patient_flows(release: ReleaseInfo) -> list[FlowRow]:
+    """Return the patient flow of each hospital that reports one.
+
+    Their sum comes first, if no hospital that has trained or evaluated is missing from it.
+    """
+    hospitals = release["evaluation"]["hospitals"]
+    rows = [
+        FlowRow(name, cast(Mapping[str, int | None], flow), _suppressed_classes(release["classes"], metrics))
+        for name, metrics in hospitals.items()
+        if (flow := metrics.get("patients"))
+    ]
+    if len(rows) < max(2, len({*hospitals, *(entry["hospital"] for entry in release["inputs"])})):
         return rows
-    flows = [flow for _, flow, _ in rows]
     totals = {}
-    for key in flows[0]:
-        counts = [count for flow in flows if (count := flow.get(key)) is not None]
-        totals[key] = sum(counts) if counts else None
-    return [(ALL_HOSPITALS, totals, ""), *rows]
+    for key in rows[0].counts:
+        counts = [count for row in rows if (count := row.counts.get(key)) is not None]
+        totals[key] = sum(counts) if len(counts) == len(rows) else None
+    return [FlowRow(ALL_HOSPITALS, totals, ""), *rows]
 
 
 def _suppressed_classes(classes: Sequence[str], metrics: HospitalMetrics) -> str:

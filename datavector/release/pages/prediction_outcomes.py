@@ -11,8 +11,9 @@ from typing import NamedTuple
 import numpy as np
 
 from datavector.evaluation.classification import Confusion
-from datavector.evaluation.decisions import ClassDecisions, DecisionCounts
+from datavector.evaluation.decisions import ClassDecisions, DecisionCounts, NoisedDecisionCounts
 from datavector.evaluation.roc import BIN_CENTRES
+from datavector.release.formatting import is_noised
 from datavector.release.lineage import results_by_class, thresholds
 from datavector.release.schema import Evaluation, ReleaseInfo
 
@@ -90,12 +91,13 @@ def served_decisions(release: ReleaseInfo) -> dict[str, ClassDecisions]:
         return {}
     by_label = thresholds(release)
     histograms = release["evaluation"].get("scores", ())
+    counts = NoisedDecisionCounts if is_noised(release) else DecisionCounts
     decisions = {}
     for (label, results), (negatives, positives) in zip(results_by_class(release).items(), histograms, strict=False):
         if label not in by_label or label in release.get("untrained", ()):
             continue
         with_class, without_class = (
-            DecisionCounts.from_scores(zip(BIN_CENTRES.tolist(), histogram, strict=True), by_label[label], ood)
+            counts.from_scores(zip(BIN_CENTRES.tolist(), histogram, strict=True), by_label[label], ood)
             for histogram, ood in ((positives, results.get("refused")), (negatives, results.get("refusedOthers")))
         )
         if with_class.total:

@@ -16,7 +16,7 @@ from typing import Any
 import numpy as np
 
 from datavector.artifacts.base_model import Input
-from datavector.evaluation.classification import Confusion, calibration_error, format_with_margin
+from datavector.evaluation.classification import Confusion, format_with_margin
 from datavector.evaluation.patient_counts import RELIABILITY_GROUP_PATIENTS, UNCAPPED_PATIENTS
 from datavector.evaluation.roc import (
     MAX_CALIBRATION_ERROR,
@@ -27,7 +27,14 @@ from datavector.evaluation.roc import (
     format_rate,
 )
 from datavector.release.formats import describe_head
-from datavector.release.formatting import dataset_metrics, runtime_restriction, unit
+from datavector.release.formatting import (
+    NOISE_NOTE,
+    dataset_metrics,
+    format_scored,
+    is_noised,
+    runtime_restriction,
+    unit,
+)
 from datavector.release.lineage import (
     critical_class,
     finding_coverage,
@@ -65,7 +72,7 @@ FIELD_TITLES = {  # for the free-text fields of `datavector.release.card_fields`
     "critical": "must not be overlooked", "care": "care pathway", "users": "who may use it", "patients": "patients",
     "period": "period", "devices": "devices", "labels": "labels", "blinding": "blinding",
     "site": "the aggregator's reference set", "inequalities": "known inequalities", "protocol": "protocol",
-    "ethics": "ethics", "funding": "funding", "contact": "contact",
+    "size": "sample size", "ethics": "ethics", "funding": "funding", "contact": "contact",
 }  # fmt: skip
 
 SCRIPT = Script.read(Path(__file__).with_name("report.js"))
@@ -123,7 +130,9 @@ def report_page(release: ReleaseInfo) -> str:
         descriptions=[(name, evaluated[name]["about"]) for name, _ in shown_hospitals if evaluated[name].get("about")],
         undescribed=[name for name in evaluated if not evaluated[name].get("about")],
         unevaluated=[entry["hospital"] for entry in hospitals if entry["hospital"] not in evaluated],
-        flows=patient_flows(classes, shown_hospitals),
+        flows=[row for row in patient_flows(release) if row.hospital not in omitted],
+        scored=partial(format_scored, release),
+        noise_note=NOISE_NOTE if is_noised(release) else "",
         class_rows=class_rows,
         without_thresholds=[label for label, results in by_class if not results["points"] or results.get("pointsOf")],
         contradicting=[name for name, metrics in evaluated.items() if metrics.get("contradicted")],
@@ -272,7 +281,6 @@ def _confusion_and_reliability(classes: Sequence[str], evaluation: Evaluation) -
     return {
         "matrix": _heat_map_cells(confusion, rare_classes) if is_small and not is_multilabel else [],
         "confused": [] if is_small or is_multilabel else _most_confused(classes, confusion),
-        "calibration_error": calibration_error(bins),
         "steps": [
             {
                 "low": index / len(bins),

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from datavector.evaluation.classification import format_with_margin
 from datavector.evaluation.contradictions import describe_contradiction, describe_left_out
 from datavector.evaluation.decisions import MIN_GOOD_SENSITIVITY, ClassDecisions, describe_averaging
-from datavector.release.formatting import model_warning, unit
+from datavector.release.formatting import NOISE_NOTE, format_scored, is_noised, model_warning, unit
 from datavector.release.lineage import critical_class, is_interim, results_by_class, thresholds
 from datavector.release.pages.leading_auroc import describe_mean_auroc, pooling_warning
 from datavector.release.pages.population import counted_noun, describe_evaluated, person_noun, separation_warning
@@ -133,7 +133,7 @@ def _describe_accuracy(release: ReleaseInfo, weakest: Outcome, decisions: ClassD
     if metrics and metrics["images"]:
         rule = "By finding, at a score of 0.5" if release.get("multilabel") else "By the most probable class"
         accuracy = f"{rule}, its accuracy is {format_with_margin(metrics['accuracy'], metrics['margin'])}. "
-    detected = decisions.with_class.positive if decisions else weakest.true_positives
+    detected = decisions.with_class.cells["positive"] if decisions else weakest.true_positives
     patients = format_count(decisions.with_class.total if decisions else weakest.patients, person_noun(release))
     verb = "is positive for" if decisions else "detects"
     kind = "finding" if release.get("multilabel") else "class"
@@ -143,8 +143,8 @@ def _describe_accuracy(release: ReleaseInfo, weakest: Outcome, decisions: ClassD
 def _describe_others(release: ReleaseInfo, counts: ClassDecisions) -> str:
     noun = counted_noun(release)
     text = f"Of {counts.describe_others(noun)}."
-    if release["evaluation"]["hospitals"]:
-        text += " The counts are approximate, as hospitals add noise for privacy."
+    if is_noised(release):
+        text += f" {NOISE_NOTE}"
     if noun != unit(release):
         text += f" {describe_averaging(unit(release))}"
     if results_by_class(release)[counts.label].get("pointsOf"):
@@ -179,10 +179,12 @@ def _format_threshold(release: ReleaseInfo, outcome: Outcome) -> str:
         return ""
     noun = counted_noun(release)
     denominator = f" of the {reached.positives} in-distribution {person_noun(release)}s" if outcome.ood else ""
+    true_positives = format_scored(release, reached.true_positives)
+    false_positives = format_scored(release, format_count(reached.false_positives, "false positive"))
     return (
-        f"At the high-sensitivity threshold ({reached.threshold}) it detects {reached.true_positives}{denominator}, "
-        f"with {format_count(reached.false_positives, 'false positive')} among {reached.negatives} other {noun}s."
-    )
+        f"At the high-sensitivity threshold ({reached.threshold}) it detects {true_positives}{denominator}, "
+        f"with {false_positives} among {reached.negatives} other {noun}s. {NOISE_NOTE if is_noised(release) else ''}"
+    ).strip()
 
 
 def _describe_population(release: ReleaseInfo, label: str, *, has_decisions: bool) -> tuple[str, bool]:
@@ -210,7 +212,7 @@ def _describe_population(release: ReleaseInfo, label: str, *, has_decisions: boo
     if positives and has_decisions:
         reached = (row["points"].get("specificity90") for row in rows)
         true_positives = sum(counts["truePositives"] for counts in reached if counts)
-        summary += f" Of {positives} with {label} there: {true_positives} positive."
+        summary += f" Of {positives} with {label} there: {format_scored(release, true_positives)} positive."
     elif positives:
         summary += f" Of {positives} with {label} there it detects {true_positives}."
     return f"{summary} {OVERLAP_NOT_CHECKED}.", True

@@ -17,13 +17,14 @@ from datavector.artifacts.base_model import Input
 from datavector.evaluation.classification import format_with_margin
 from datavector.evaluation.roc import format_percent_interval
 from datavector.release.formats import describe_head
-from datavector.release.formatting import dataset_metrics, unit
+from datavector.release.formatting import dataset_metrics, format_rounded_up, unit
 from datavector.release.lineage import (
     finding_coverage,
     pretrained_origin,
     results_by_class,
     training_hospitals,
 )
+from datavector.release.pages.hospital_results import patient_flows
 from datavector.release.pages.leading_auroc import AurocKind, leading_auroc, unranked_pairs
 from datavector.release.pages.population import counted_noun, person_noun, separation_warning
 from datavector.release.pages.report_summary import OVERLAP_NOT_CHECKED, headline
@@ -92,7 +93,7 @@ def _items(release: ReleaseInfo) -> Iterator[tuple[str, str, str]]:
         f"The pixels of one {sample_unit} alone{_format_case_pooling(release)}. "
         f"Devices: {_format_field(release, 'devices')}",
     )
-    yield "10", "Sample size", _format_sample_size(release)
+    yield "10", "Sample size", about.get("size", MISSING)
     yield "11", "Missing data", _format_missing_data(release)
     evaluated = evaluation["hospitals"]
     yield "12a", "Partition", _format_partition(release)
@@ -136,10 +137,11 @@ def _items(release: ReleaseInfo) -> Iterator[tuple[str, str, str]]:
     yield "17", "Ethics approval", _format_field(release, "ethics")
     yield "18a, 18b", "Funding and conflicts of interest", about.get("funding", MISSING)
     yield "18c, 18d", "Protocol and registration", about.get("protocol", MISSING)
-    yield "18e", "Data sharing", "No image leaves a hospital"
+    yield "18e", "Data sharing", f"{MISSING}. DataVector sends no image out of a hospital"
     yield "18f", "Code", f"DataVector {release.get('software', {}).get('model', 'before 0.10.0')}"
+    yield "20a", "Participant flow", _format_flows(release)
     yield "20a, 21", "Patients", _patients(release)
-    yield "22", "Model specification", "1/model.onnx in this folder"
+    yield "22", "Model specification", "1/model.onnx in the release's folder"
     yield "23a", f"Performance by {label_noun}", _by_class(release)
     if groups := evaluation.get("groups"):
         subgroups = [
@@ -171,16 +173,14 @@ def _format_partition(release: ReleaseInfo) -> str:
     return "Hospitals evaluate on a fixed held-out set of patients who are never trained on"
 
 
-def _format_sample_size(release: ReleaseInfo) -> str:
-    """Describe how many patients each hospital had, trained on and evaluated."""
+def _format_flows(release: ReleaseInfo) -> str:
+    """Describe how many patients each hospital could use, set aside for training, and evaluated."""
     descriptions = [
-        f"{name} had {format_count(flow['total'], person_noun(release, name))} "
-        f"(at most {flow['training']} in training or early stopping, {flow['counted']} evaluated)"
-        for name, metrics in release["evaluation"]["hospitals"].items()
-        if (flow := metrics.get("patients"))
+        f"{row.hospital} ({row.format('total')} eligible {person_noun(release, row.hospital)}s, "
+        f"{row.format('training')} for training or early stopping, {row.format('counted')} evaluated)"
+        for row in patient_flows(release)
     ]
-    text = "No sample size was calculated in advance"
-    return f"{text}. Rounded up for privacy, {format_list(descriptions, MAX_LISTED)}" if descriptions else text
+    return format_list(descriptions, MAX_LISTED) or "none yet"
 
 
 def _format_missing_data(release: ReleaseInfo) -> str:
@@ -197,8 +197,8 @@ def _format_missing_data(release: ReleaseInfo) -> str:
             f"Where there are enough such {noun}s, they are pooled as another diagnosis: {rare_classes['patients']}"
         )
     if any(excluded.values()):
-        exclusions = [f"{name} {number}" for name, number in excluded.items() if number]
-        texts.append(f"Held-out {noun}s excluded for either reason, rounded up: {format_list(exclusions, MAX_LISTED)}")
+        exclusions = [f"{name} {format_rounded_up(number)}" for name, number in excluded.items() if number]
+        texts.append(f"Held-out {noun}s excluded for either reason: {format_list(exclusions, MAX_LISTED)}")
     if unreported := [name for name in hospitals if name not in excluded]:
         texts.append(f"Exclusions not reported: {format_list(unreported, MAX_LISTED)}")
     return ". ".join(texts)

@@ -9,7 +9,6 @@ from datavector.evaluation.classification import (
     accuracy,
     accuracy_margins,
     balanced_accuracy,
-    calibration_error,
     confusion_matrix,
     reliability_bins,
 )
@@ -72,8 +71,7 @@ def test_reliability_bins_sum_samples_correct_predictions_and_confidence():
     assert bins[9].tolist() == pytest.approx([3, 2, quantize_scores([0.95, 0.9, 1]).sum()])
     assert bins[5].tolist() == pytest.approx([1, 0, 0.55], abs=0.03)
     assert bins[:, 0].sum() == 4
-    assert calibration_error(bins) == pytest.approx((abs(2 - 2.85) + 0.55) / 4, abs=0.01)
-    assert math.isnan(calibration_error(reliability_bins([], np.zeros((0, 2)))))
+    assert not reliability_bins([], np.zeros((0, 2))).any()
 
 
 def test_accuracy_margins_are_binomial_and_wide_for_small_samples():

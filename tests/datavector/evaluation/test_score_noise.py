@@ -3,7 +3,6 @@
 import numpy as np
 import pytest
 
-from datavector.evaluation.classification import calibration_error
 from datavector.evaluation.patient_counts import PatientEvaluation, evaluate_logits, evaluate_subgroups, softmax
 from datavector.evaluation.roc import BIN_EDGES, at_threshold, mean_auroc
 from datavector.evaluation.score_noise import ScoreNoise
@@ -40,7 +39,8 @@ def test_noise_barely_changes_reported_metrics():
     points = [at_threshold(*results.scores[0], 0.2) for results in (exact, noisy)]
     assert points[1].sensitivity.value == pytest.approx(points[0].sensitivity.value, abs=0.015)
     assert points[1].specificity.value == pytest.approx(points[0].specificity.value, abs=0.015)
-    assert calibration_error(noisy.bins) == pytest.approx(calibration_error(exact.bins), abs=0.004)
+    gaps = [np.abs(results.bins[:, 1] - results.bins[:, 2]).sum() / len(labels) for results in (exact, noisy)]
+    assert gaps[1] == pytest.approx(gaps[0], abs=0.004), "the reliability diagram hardly moves"
 
 
 def test_noise_is_deterministic_per_seed():

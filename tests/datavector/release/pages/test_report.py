@@ -18,7 +18,9 @@ from PIL import Image
 
 from datavector.evaluation.patient_counts import EvaluationResults, PatientEvaluation, PatientFlow, evaluate_logits
 from datavector.evaluation.patient_ids import PatientIds
+from datavector.release.formatting import NOISE_NOTE
 from datavector.release.lineage import describe_release
+from datavector.release.pages.hospital_results import patient_flows
 from datavector.release.pages.model_card import card_items, model_card
 from datavector.release.pages.prediction_outcomes import outcomes
 from datavector.release.pages.report import report_page
@@ -355,10 +357,23 @@ def test_report_shows_misses_limitations_and_evaluation_population(clinics):
     assert text.index("There are two ways to use it.") < text.index(f"melanoma {detected} of {patients}")
     assert "To detect or rule out dermatofibroma, angioma." in text[limits:population]
     assert "No results yet from charite: not evaluated there, or too few patients of any class." in text[population:]
-    assert (
-        "all hospitals together 1290 900 390 2 unknown 388 rosendahl 430 300 130 2 unknown 128 angioma vidir 430"
-        in text[population:]
-    )
+    assert "rosendahl at most 430 at most 300 at most 130 at most 2 unknown 128 angioma vidir" in text[population:]
+
+
+def test_patient_flow_has_a_sum_only_if_every_hospital_reports(clinics):
+    assert [row.hospital for row in patient_flows(clinics)] == [*CLINIC_RESULTS], "charite has trained"
+    total = patient_flows(clinics | {"inputs": clinics["inputs"][:3]})[0]
+    assert [total.format(key) for key in ("total", "leftOut", "counted")] == ["at most 1290", "at most 2", "388"]
+
+
+def test_counts_at_thresholds_are_marked_as_noised_unless_they_are_the_reference_sets(evaluated, reference_only):
+    for release, is_marked in ((evaluated, True), (reference_only, False)):
+        for has_detector in (True, False):
+            described = release | {"hasOodDetector": has_detector}
+            for page in (text_of(report_page(described)), model_card(described)):
+                marks = re.findall(r"(about )?\d+ (?:positive,|positive\.|indeterminate|negative|false positive)", page)
+                assert set(marks) == {"about " if is_marked else ""}
+                assert (NOISE_NOTE in page) == is_marked
 
 
 def test_report_warns_first_if_intended_use_is_missing(evaluated):
@@ -387,11 +402,13 @@ def test_headline_reports_sensitivity_of_critical_class(reference_only):
     kind, title, text = headline_for(**hospitals)
     assert (kind, title) == (
         "warn",
-        "Of 23 patients with melanoma: 20 positive, 0 indeterminate, 0 negative, 3 refused",
+        "Of 23 patients with melanoma: about 20 positive, about 0 indeterminate, about 0 negative, 3 refused",
     )
     assert "It was evaluated on 43 held-out patients of north, west." in text
-    assert text.startswith("Of 20 patients without melanoma: 2 positive, 0 indeterminate, 18 negative")
-    assert "External validation: west. Of 10 with melanoma there: 10 positive." in text
+    assert text.startswith(
+        "Of 20 patients without melanoma: about 2 positive, about 0 indeterminate, about 18 negative"
+    )
+    assert "External validation: west. Of 10 with melanoma there: about 10 positive." in text
     assert "Whether hospitals share patients or images is not checked." in text
     independent = HOSPITAL_RESULTS | {"north": replace(HOSPITAL_RESULTS["north"], untouched=True)}
     assert headline_for(**independent)[0] == "good", "all 20 are positive, and west is external"
@@ -431,7 +448,7 @@ def test_report_includes_hospital_whose_patients_are_all_ood(reference_only):
         "evaluation": add_hospital_results(reference_only["evaluation"], results, frozenset()),
     }
     assert headline(release)[1].endswith(
-        "of 3 patients with melanoma: 0 positive, 0 indeterminate, 0 negative, 3 refused"
+        "of 3 patients with melanoma: about 0 positive, about 0 indeterminate, about 0 negative, 3 refused"
     )
     assert "melanoma 0 of 3 0 3 " in text_of(report_page(release))
 
@@ -450,10 +467,12 @@ def test_report_flags_hospital_with_excess_false_positives(clinics, evaluated):
     false_positives = class_metrics["points"]["sensitivity95"]["falsePositives"]
     negatives = class_metrics["others"]
     assert (
-        f"At rosendahl, sensitivity95 gives {false_positives} false positives for melanoma among {negatives} patients"
+        f"At rosendahl, sensitivity95 gives about {false_positives} false positives for melanoma among {negatives}"
         in text
     )
-    assert re.search(rf"melanoma sensitivity95 .* rosendahl (\d+) of \1 {false_positives} of {negatives}: \d+ %", text)
+    assert re.search(
+        rf"melanoma sensitivity95 .* rosendahl about (\d+) of \1 about {false_positives} of {negatives}: \d+ %", text
+    )
     assert "Hospitals differ." not in text_of(report_page(evaluated)), "2 of 10 instead of 2 of 20 may be chance"
 
 
@@ -495,19 +514,22 @@ def test_report_of_version_0_6_release_has_its_thresholds(clinics):
     assert "Random effects" in model_card(old), "the method that version 0.6 used"
 
 
-def test_report_shows_calibration_error_and_expected_patient_counts(evaluated):
+def test_report_shows_reliability_and_expected_patient_counts(evaluated):
     text = text_of(report_page(evaluated))
-    assert "Expected calibration error: 13.9 %" in text
+    assert "expected calibration error" not in report_page(evaluated).lower()
     assert "57.1 % 80 % (58 to 92) 16 of 20" in text
     assert "groups of 20 or more" in text
-    assert "nevus 20 26 not confirmed : fewer than 3 hospitals have enough patients with it and without it 1.70" in text
+    assert (
+        "nevus 20 about 26 not confirmed : fewer than 3 hospitals have enough patients with it and without it 1.70"
+        in text
+    )
 
 
 def test_report_states_calibration_status_and_reason_per_class(clinics):
     text = text_of(report_page(clinics))
-    assert re.search(r"melanoma \d+ \d+ not confirmed : error \d+\.\d, limit 5", text)
+    assert re.search(r"melanoma \d+ about \d+ not confirmed : error \d+\.\d, limit 5", text)
     assert re.search(
-        r"keratosis \d+ \d+ yes \d\.\d \d\.\d\d dermatofibroma 5 \d+ not confirmed : too few patients", text
+        r"keratosis \d+ about \d+ yes \d\.\d \d\.\d\d dermatofibroma 5 about \d+ not confirmed : too few patients", text
     )
 
 
@@ -600,9 +622,11 @@ def test_model_card_has_headline_and_items_in_tripod_order(reference_only, evalu
 def test_model_card_states_excluded_patients_and_ood_detection(clinics):
     texts = {item["title"]: item["text"] for item in card_items(clinics)["items"]}
     assert texts["Intended use and users"].startswith("Not stated.")
-    flow = "rosendahl had 430 patients (at most 300 in training or early stopping, 128 evaluated)"
-    assert flow in texts["Sample size"]
-    assert texts["Missing data"].endswith("Held-out patients excluded for either reason, rounded up: rosendahl 2")
+    flow = "rosendahl (at most 430 eligible patients, at most 300 for training or early stopping, 128 evaluated)"
+    assert flow in texts["Participant flow"]
+    assert texts["Sample size"] == "not stated"
+    assert "**Sample size** (10): By power" in model_card(clinics | {"about": {"size": "By power"}})
+    assert texts["Missing data"].endswith("Held-out patients excluded for either reason: rosendahl at most 2")
     assert texts["Out-of-distribution images"].startswith("The model does not detect them")
     texts_with_ood = {item["title"]: item["text"] for item in card_items(clinics | {"hasOodDetector": True})["items"]}
     assert texts_with_ood["Out-of-distribution images"].startswith("The model refuses many of them")
@@ -785,7 +809,7 @@ def test_report_elements_have_accessible_names_and_tables_are_focusable(chromium
     roles_and_names = [
         (node["role"]["value"], node.get("name", {}).get("value", "")) for node in nodes if not node.get("ignored")
     ]
-    assert ("image", "Reliability diagram: expected calibration error 13.9 %") in roles_and_names
+    assert ("image", "Reliability diagram") in roles_and_names
     assert ("columnheader", "balanced accuracy") in roles_and_names
     assert ("rowheader", "west external validation") in roles_and_names
     assert ("spinbutton", "Prevalence of melanoma, per 100 patients") in roles_and_names
