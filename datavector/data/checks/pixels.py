@@ -177,7 +177,7 @@ def check_pixels(
         classes: the base model's classes. With multi-label data, near-duplicates may differ in a finding.
     """
     non_constant = np.flatnonzero(~signatures.is_constant)
-    remarks = _check_window(records, signatures, input)
+    remarks = _check_window(records, signatures, input, allowed)
     remarks += _check_constant(records, signatures, allowed, classes)
     remarks += _check_duplicates(records, signatures, input, allowed, classes)
     if classes.is_case_level:  # normal slices of different patients look alike
@@ -215,7 +215,9 @@ def _count_samples(records: Iterable[ImageRecord], classes: Classes) -> int:
     return len({_sample_key(record, classes) for record in records})
 
 
-def _check_window(records: Sequence[ImageRecord], signatures: ImageSignatures, input: Input) -> list[Remark]:
+def _check_window(
+    records: Sequence[ImageRecord], signatures: ImageSignatures, input: Input, allowed: float
+) -> list[Remark]:
     """Find images that the model's intensity window makes mostly white, as when 1024 was added to CT values."""
     white = np.flatnonzero(signatures.histograms[:, -1] > MAX_WHITE_FRACTION)
     if not input.window or not len(white):
@@ -223,9 +225,11 @@ def _check_window(records: Sequence[ImageRecord], signatures: ImageSignatures, i
     text = (
         f"{format_count(len(white), 'image is', 'images are')} mostly white. The window shows values from "
         f"{input.window[0]:g} to {input.window[1]:g}: ask the aggregator's operator whether these files hold such "
-        "values. PNG and TIFF files of a CT often have 1024 added."
+        "values. PNG and TIFF files of a CT often have 1024 added: export DICOM files instead. If the images "
+        "are right, raise data.max_corrupt."
     )
-    return [Remark("warning", "window", text, tuple((records[index],) for index in white.tolist()))]
+    severity = severity_for(len(white), len(records), allowed)
+    return [Remark(severity, "window", text, tuple((records[index],) for index in white.tolist()))]
 
 
 def _find_duplicates(

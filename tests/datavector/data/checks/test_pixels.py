@@ -217,3 +217,12 @@ def test_copy_with_a_black_border_and_many_frames_of_a_clip_are_found() -> None:
     images = [*clip, *map(random_image, range(1, 30)), np.pad(smaller, ((0, 0), (8, 8), (8, 8)))]
     _, text = remarks_by_kind([*map(make_record, range(60))], images)["nearly the same"]
     assert text.startswith("32 of 60 images")
+
+
+@pytest.mark.parametrize(("white_count", "severity"), [(1, "warning"), (2, "fault")])
+def test_white_images_are_a_fault_above_the_limit(white_count: int, severity: str) -> None:
+    images = np.stack([random_image(seed) for seed in range(20)])
+    images[:white_count, :, 20:] = 255
+    records = [ImageRecord(Path(f"{number}.png"), ("a",)) for number in range(20)]
+    remarks = check_pixels(records, compute_signatures(images), HOUNSFIELD, 0.05)
+    assert [remark.severity for remark in remarks if remark.kind == "window"] == [severity]
