@@ -128,6 +128,7 @@ def check_images(
         state=state,
         min_patients=settings.privacy.min_class_size,
         trains=settings.training.enabled or bool(state and is_file(state.vector)),
+        is_for_agent=bool(config or not data),  # in a Pod, the environment has the agent's settings
         **preprocessing,
     )
     if result.verdict == "failed":

@@ -99,6 +99,11 @@ class Data(Section):
         description="The workbook's sheets that are irrelevant, such as [Archive]. They are not read, even if they "
         "list images or consent.",
     )
+    one_image_per_patient: bool = Field(
+        default=False,
+        description="Declares that each patient has only one image or study. Otherwise the agent uses no image if none "
+        "has a patient ID.",
+    )
     join_similar_ids: bool = Field(
         default=True,
         description="Take IDs such as 7 and 007, or 12_L and 12_R, for one patient. false: only equal IDs are one, "
@@ -132,7 +137,10 @@ class Data(Section):
         "splits. See docs/prepare-the-data.md#splits.",
     )
     max_corrupt: float = Field(
-        default=0.05, ge=0, le=1, description="Fraction of unreadable images above which the agent stops."
+        default=0.05,
+        ge=0,
+        le=1,
+        description="Fraction of unreadable, blank or mostly white images above which the agent stops.",
     )
     allow_fewer_images: bool = Field(
         default=False,
@@ -165,6 +173,7 @@ class Data(Section):
             encoding=self.encoding,
             ignore_columns=self.ignore_columns,
             ignore_sheets=self.ignore_sheets,
+            one_image_per_patient=self.one_image_per_patient,
             joins_ids=self.join_similar_ids,
         )
 

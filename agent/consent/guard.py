@@ -220,6 +220,7 @@ class ConsentGuard:
         self._apply(review, stored)
         if review.read_error:
             raise review.read_error
+        review.current.require_usable()
         return review
 
     def preview(self) -> Review:
@@ -230,6 +231,7 @@ class ConsentGuard:
         review = self._look(Roster.read(self._state), read_only=True)
         if review.read_error:
             raise review.read_error
+        review.current.require_usable()
         return review
 
     def draw_up_roster(self, review: Review, listed: ImageDataset, assigned: ImageDataset) -> None:

@@ -374,7 +374,7 @@ def read_index(
     """
     if data.consent and not digest_files:
         digest_files = KnownFiles.load(state.known_files, read_only=True).digest_files
-    options = replace(data.manifest_options(classes), digest_files=digest_files)
+    options = replace(data.manifest_options(classes), digest_files=digest_files, defers_fault=True)
     try:
         if not (exists(state.manifest_marker) and is_dir(data.path)):
             return ImageDataset.read(data.path, options)

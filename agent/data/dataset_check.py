@@ -41,6 +41,7 @@ def run_check(
     state: StateFolder | None = None,
     min_patients: int = 1,
     trains: bool = True,
+    is_for_agent: bool = False,
     **preprocessing: Unpack[InputOptions],
 ) -> CheckResult:
     """Check the images, print the results, and optionally write the HTML and CSV reports.
@@ -57,6 +58,7 @@ def run_check(
         state: the agent's state folder. Its training history keeps earlier training patients out of the test split.
         min_patients: the fewest patients that a class needs to be trained on (`privacy.min_class_size`).
         trains: False if the hospital only evaluates. All its images are then test images.
+        is_for_agent: whether the settings are an agent's. The images then need patient IDs.
         preprocessing: how to read the pixels: their type, and the intensities that map to black and white.
     """
     base_model = BaseModelFolder.load(base) if base else None
@@ -90,6 +92,7 @@ def run_check(
         max_unusable=data.max_corrupt,
         min_patients=min_patients,
         trains=trains,
+        is_for_agent=is_for_agent,
     )
     print_results(result)
     if result.summary and not effective_classes:

@@ -60,6 +60,8 @@ data:
   # The workbook's sheets that are irrelevant, such as [Archive]. They are not read, even if they list images or
   # consent.
   ignoreSheets: []
+  # Declares that each patient has only one image or study. Otherwise the agent uses no image if none has a patient ID.
+  oneImagePerPatient: false
   # Take IDs such as 7 and 007, or 12_L and 12_R, for one patient. false: only equal IDs are one, also for objections.
   joinSimilarIds: true
   # Meaning of -1 in a finding's column: unknown, yes or no. Required if the manifest contains -1.
@@ -75,7 +77,7 @@ data:
   # Fraction of the patients held out from all training to evaluate releases, unless the data define splits. See
   # docs/prepare-the-data.md#splits.
   test: 0.2
-  # Fraction of unreadable images above which the agent stops.
+  # Fraction of unreadable, blank or mostly white images above which the agent stops.
   maxCorrupt: 0.05
   # Train even if a class, or a fifth of the images, has disappeared since the last vector. Otherwise the agent sends
   # nothing, because a drive may be unmounted.

@@ -58,7 +58,8 @@ class ImageDataset:
         notes: messages from `read` about skipped files and about unknown or ignored multi-label findings.
         case_notes: notes on the files that `from_case_files` skipped.
         inspection: what `from_case_files` found in the headers.
-        rows, consent, id_units, root: as in the `Index` that `read` has made. They stay the same if `records` change.
+        rows, consent, id_units, root, fault: as in the `Index` that `read` has made. They do not follow `records`.
+        one_image_per_patient: as in `ManifestOptions`.
     """
 
     records: Sequence[ImageRecord]
@@ -71,6 +72,8 @@ class ImageDataset:
     consent: str = ""
     id_units: Set[str] = frozenset()
     root: Path | None = None
+    fault: DataError | None = None
+    one_image_per_patient: bool = False
 
     @classmethod
     def read(cls, source: Path, options: ManifestOptions) -> ImageDataset:
@@ -81,7 +84,8 @@ class ImageDataset:
         """
         notes = list[str]()
         index = read_index(source, options, notes.append)
-        return cls(**index._asdict(), classes=options.classes, source=source, notes=notes)
+        settings = {"classes": options.classes, "one_image_per_patient": options.one_image_per_patient}
+        return cls(**index._asdict(), **settings, source=source, notes=notes)
 
     @classmethod
     def from_case_files(cls, paths: Iterable[Path], classes: Classes, series: str = "") -> ImageDataset:
@@ -134,9 +138,14 @@ class ImageDataset:
         """Raise DataError if a label is not one of `classes`."""
         require_known_labels(self.records, self.classes)
 
-    def require_patients(self) -> None:
-        """Raise DataError if no image has a patient ID. A study's ID is none, since a patient may have several."""
-        if self.id_units and self.id_units.isdisjoint(("patient", "lesion", "folder")):
+    def require_usable(self) -> None:
+        """Raise what stops an agent although its index is whole: the `fault`, or that no image has a patient ID.
+
+        A study's ID is none, since a patient may have several.
+        """
+        if self.fault:
+            raise self.fault
+        if not self.one_image_per_patient and self.id_units.isdisjoint(("patient", "lesion", "folder")):
             unit = self.classes.unit
             raise DataError(
                 f"no {unit} of {self.source} has a patient ID, so one patient could be in both training and test data, "
@@ -147,7 +156,8 @@ class ImageDataset:
 
     def summary(self, min_patients: int = 1, *, trains: bool = True) -> DataSummary:
         """Count the records and run the checks that need no decoding. `summarise` describes the arguments."""
-        return summarise(self.records, self.classes, self.source, min_patients, trains=trains)
+        needs_ids = not self.one_image_per_patient
+        return summarise(self.records, self.classes, self.source, min_patients, trains=trains, needs_ids=needs_ids)
 
     def with_splits(
         self,

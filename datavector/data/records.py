@@ -161,6 +161,9 @@ class ManifestOptions:
         encoding: the codec of a manifest that is a text file.
         ignore_columns, ignore_sheets: those that the hospital has declared irrelevant. They are not read.
         joins_ids: whether IDs such as 7 and 007 are one patient (see `patient_identity`).
+        one_image_per_patient: whether the hospital has declared that, so that its images need no IDs.
+        defers_fault: whether labels that would be misread give an `Index.fault` instead of an error. The images must
+            then not be used, but an agent can still delete what objections and erasures exclude.
         digest_files: a `KnownFiles.digest_files` that remembers, so that the search for copies reads no file twice.
         allows_unread_consent: only for counting what earlier settings admitted; such images must not be used.
     """
@@ -179,6 +182,8 @@ class ManifestOptions:
     ignore_columns: Sequence[str] = ()
     ignore_sheets: Sequence[str] = ()
     joins_ids: bool = True
+    one_image_per_patient: bool = False
+    defers_fault: bool = False
     digest_files: DigestFiles | None = None
     allows_unread_consent: bool = False
 

@@ -72,7 +72,7 @@ class ScheduledRun:
         kept = federation.settings.require_data().model_dump(
             include={"validation", "test", "max_corrupt", "join_similar_ids"}
         )
-        data = Data(path=federation.folder / "hospitals" / f"{name}.csv", **kept)
+        data = Data(path=federation.folder / "hospitals" / f"{name}.csv", one_image_per_patient=True, **kept)
         training = federation.settings.training.model_copy(update={"hours": ""})
         unused = {"policy": None, "base": None, "offline_dir": None, "datasheet": None, "personalised_model": False}
         changes = {"data": data, "training": training, **unused}

@@ -135,5 +135,5 @@ def records(tmp_path: Path) -> list[ImageRecord]:
 def make_agent_settings(state: Path, data: Path | None = None, *, max_corrupt: float = 0.05) -> AgentSettings:
     """Build settings for an agent that never connects."""
     tls = Tls(certificate=Path("c"), key=Path("k"), ca=Path("a"))
-    data_settings = Data(path=data, max_corrupt=max_corrupt) if data else None
+    data_settings = Data(path=data, max_corrupt=max_corrupt, one_image_per_patient=True) if data else None
     return AgentSettings(hospital="north", aggregator="localhost:1", state=state, tls=tls, data=data_settings)

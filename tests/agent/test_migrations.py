@@ -83,7 +83,7 @@ def run_after_each_kill(state, action):
 
 def settings_of(folder, hospital, **data):
     flags = {"state": folder / hospital / "state", "data.path": folder / "data" / hospital}
-    flags |= {f"data.{name}": value for name, value in data.items()}
+    flags |= {f"data.{name}": value for name, value in ({"one_image_per_patient": True} | data).items()}
     return load_settings(AgentSettings, None, PLACEHOLDER_CONNECTION | flags, prefix=PREFIX)
 
 

@@ -77,7 +77,7 @@ def test_installed_agent_trains_and_uploads_vector(
     images_folder = hospital.folder / "images"
     draw_images(images_folder, seed=0, images=25)  # enough for a test split
     data = f"data.hostPath={images_folder}" if north.cluster.is_local else "data.existingClaim=images"
-    values = f"--set {data} {QUICK_TRAINING} --set training.retrain=false"
+    values = f"--set {data},data.oneImagePerPatient=true {QUICK_TRAINING} --set training.retrain=false"
     doc = page(
         "docs/install-the-agent.md",
         {**TEST_REGISTRY, "--set gpu.count=1 --set data.hostPath=/srv/export --set data.path=images": values},

@@ -33,6 +33,7 @@ RECEIVER = f"aggregator-receiver.{NAMESPACE}.svc"
 POLICY = {"baseModelRef": "dinov2-small", "trigger": {"quietPeriodSeconds": 0}, "generations": {"most": 0}}
 AGENT_VALUES = (
     f"aggregator={RECEIVER}:8443,image.repository={AGENT.tag.partition(':')[0]},data.existingClaim=images,"
+    "data.oneImagePerPatient=true,"
     "training.epochs=2,state.size=1Gi,resources.requests.cpu=100m,resources.requests.memory=500Mi,"
     "serving.volume.size=1Gi,serving.resources.requests.memory=300Mi,serving.pacs.quietSeconds=1"
 )

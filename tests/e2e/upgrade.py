@@ -93,6 +93,9 @@ def test_model_survives_upgrade_and_restore(cluster, helm, old_checkout, shell_e
     platform.follow(installation)
     images = hospital.folder / "images"
     draw_images(images, seed=0, images=25)
+    for image in [*images.glob("*/*.png")]:  # a folder for each patient
+        image.with_name(f"{image.parent.name}{image.stem}").mkdir()
+        image.rename(image.with_name(f"{image.parent.name}{image.stem}") / image.name)
     values = f"--set data.hostPath={images} {QUICK_TRAINING} --set training.retrain=false"
     local_data = {"--set gpu.count=1 --set data.hostPath=/srv/export --set data.path=images": values}
     doc = page("docs/install-the-agent.md", TEST_REGISTRY | local_data | old_charts)

@@ -108,6 +108,8 @@ class Deployment:
             "data": {"path": self.folder / "data" / name},
             "training": {"epochs": EPOCHS.get(name, 4), "seed": 0},
         }
+        if self.code == ROOT:  # the upgrade table asks this of hospitals without patient IDs
+            settings["data"]["one_image_per_patient"] = True
         if name == EVALUATOR:
             settings["training"] = {"enabled": False}
         if self.medium(name).is_dir():

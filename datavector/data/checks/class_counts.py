@@ -87,6 +87,7 @@ def summarise(
     min_patients: int = 1,
     *,
     trains: bool = True,
+    needs_ids: bool = True,
 ) -> DataSummary:
     """Count the samples, and run the checks that need no decoding.
 
@@ -95,6 +96,7 @@ def summarise(
         source: the image folder or manifest. If given, its files are checked too.
         min_patients: the setting `privacy.min_class_size`.
         trains: False if the samples only evaluate models, so that none needs to be in the training split.
+        needs_ids: False if each patient has one sample.
     """
     effective_classes = classes or collect_classes(records, classes)
     records_by_split: dict[str, list[ImageRecord]] = {split: [] for split in ("train", "val", "test")}
@@ -129,7 +131,7 @@ def summarise(
     remarks = (
         *(Remark.from_error(fault, "classes") for fault in faults),
         *warnings,
-        *check_patients(records, effective_classes),
+        *check_patients(records, effective_classes, needs_ids=needs_ids),
         *check_device_confounding(records, effective_classes),
     )
     if counts.keys() == {"train"} and all(record.split for record in records):

@@ -34,16 +34,17 @@ RecordsByPatient = Mapping[str, Sequence[ImageRecord]]
 """The images of each patient."""
 
 
-def check_patients(records: Sequence[ImageRecord], classes: Classes) -> list[Remark]:
+def check_patients(records: Sequence[ImageRecord], classes: Classes, *, needs_ids: bool = True) -> list[Remark]:
     """Find patients in several splits, images without a patient, and patient IDs that may not be people.
 
     Args:
         classes: the dataset's classes. With multi-label data, a patient may legitimately have all of them.
+        needs_ids: False if each patient has one sample.
     """
     patients: defaultdict[str, list[ImageRecord]] = defaultdict(list)
     for record in records:
         patients[record.patient_id].append(record)
-    unidentified = patients.pop("", [])
+    unidentified = [record for record in patients.pop("", []) if needs_ids]
     unit = classes.unit
     remarks = []
     if not patients and unidentified:

@@ -94,6 +94,7 @@ def check_dataset(
     max_unusable: float,
     min_patients: int = 1,
     trains: bool = True,
+    is_for_agent: bool = False,
 ) -> CheckResult:
     """Index and decode all images, and run every check.
 
@@ -105,6 +106,7 @@ def check_dataset(
         max_unusable: the fraction of images that may be unusable.
         min_patients: the fewest patients of a class on which the agent trains.
         trains: False if the hospital only evaluates.
+        is_for_agent: whether `options` are an agent's, for which it is a fault that no image has a patient ID.
     """
     try:
         dataset = ImageDataset.read(source, options)
@@ -135,6 +137,11 @@ def check_dataset(
         *check_dicom_headers(split_dataset.records),
         *_check_images(split_dataset, decode_report, input, max_unusable),
     )
+    try:
+        if is_for_agent:
+            dataset.require_usable()
+    except DataError as error:
+        remarks = (*remarks, Remark.from_error(error, "no patients"))
     if not classes:
         text = "Every label is accepted as a class. Give the aggregator's classes with --classes or --base."
         remarks = (*remarks, Remark("note", "classes", text))

@@ -57,6 +57,7 @@ class Index(NamedTuple):
         consent: the report on how consent was read.
         id_units: what the IDs in use stand for, such as "patient" or "lesion"; "image" or "case" if there is none.
         root: the folder that a manifest's column `file` is relative to; None if no such column names the images.
+        fault: with `ManifestOptions.defers_fault`, why the labels must not be used; otherwise None.
     """
 
     rows: Sequence[IndexRow]
@@ -64,6 +65,7 @@ class Index(NamedTuple):
     consent: str
     id_units: Set[str]
     root: Path | None
+    fault: DataError | None
 
 
 def read_index(source: Path, options: ManifestOptions, add_note: AddNote) -> Index:
@@ -79,6 +81,9 @@ def read_index(source: Path, options: ManifestOptions, add_note: AddNote) -> Ind
 
     # 1. List the rows. A manifest's have their patients by now, since its objections need them.
     sheet = _read_sheet(source, options, add_note)
+    fault = sheet.fault if sheet else None
+    if fault and not options.defers_fault:
+        raise fault
     if sheet:
         rows = list_rows(sheet, options, add_note)
         _leave_out(rows, dict.fromkeys(find_masks(_files(rows), add_note), "mask"))
@@ -111,7 +116,7 @@ def read_index(source: Path, options: ManifestOptions, add_note: AddNote) -> Ind
         records = _group_cases(rows, records, sheet, options, add_note)
     records = leave_out_copies(source, rows, records, options, add_note)
     root = sheet.root if sheet and sheet.columns["file"] else None
-    return Index(rows, sorted(records), consent, {scope.unit for scope in scopes}, root)
+    return Index(rows, sorted(records), consent, {scope.unit for scope in scopes}, root, fault)
 
 
 def is_image_folder(source: Path) -> bool:

@@ -112,6 +112,7 @@ LAYOUTS_TO_CONVERT = (  # public datasets without one row per image: a telltale 
         "write one row per eye: Left-Fundus with Left-Diagnostic Keywords as its label, and the right one likewise",
     ),
 )
+REPEAT_SUFFIX = re.compile(r"\.+\d+$")  # pandas and R call a second column of a name `label.1` or `label...5`
 
 ErrorCells = Mapping[str, Sequence[ErrorCell]]
 """The cells with error values, by the name of their column."""
@@ -151,6 +152,7 @@ class ManifestSheet(NamedTuple):
         root: the folder that its paths are relative to, and in which its patients and studies are looked up.
         hidden_rows: the numbers of the rows that are hidden in the spreadsheet.
         columns: maps each standard column to its name in the header.
+        fault: why its labels would be misread, if so.
     """
 
     location: str
@@ -162,6 +164,7 @@ class ManifestSheet(NamedTuple):
     columns: Mapping[str, str]
     label_format: LabelFormat
     error_cells: ErrorCells
+    fault: DataError | None = None
 
     def unused_columns(self, options: ManifestOptions) -> list[str]:
         """Return the columns that are neither standard ones, labels or subgroups, nor in a rule."""
@@ -264,7 +267,46 @@ def _parse_sheet(location: str, root: Path, sheet: Sheet, options: ManifestOptio
     require_complete(location, full_header, data_cells, rules, sheet.delimiter, {*findings} - {""})
     subgroup_columns = find_subgroup_columns(location, header, options.subgroup_columns).values()
     reject_error_cells(location, error_cells, {*label_format.columns, *subgroup_columns})
-    return ManifestSheet(location, root, header, table, accepted, sheet.hidden_rows, columns, label_format, error_cells)
+    parsed = ManifestSheet(
+        location, root, header, table, accepted, sheet.hidden_rows, columns, label_format, error_cells
+    )
+    visible_names = {index: name for index, name in enumerate(header) if index not in sheet.hidden_columns}
+    return parsed._replace(fault=_find_repeated_labels(parsed, visible_names, cell_rows) or _find_unsplit_lists(parsed))
+
+
+def _find_repeated_labels(sheet: ManifestSheet, names: Mapping[int, str], cell_rows: CellRows) -> DataError | None:
+    """Return an error for an unread column that repeats a label column's name, and has other labels.
+
+    Args:
+        names: the header's names by their index.
+    """
+    label_columns = {sheet.columns["label"], *sheet.label_format.columns} - {""}
+    by_name = {normalize_name(column): column for column in label_columns}
+    cells = dict(cell_rows)
+    for index, name in names.items():
+        column = name if name in label_columns else by_name.get(normalize_name(REPEAT_SUFFIX.sub("", name)))
+        for row in sheet.accepted if column else ():
+            cell = _cell(cells[row.number], index)
+            if column and cell and normalize_label(cell) != normalize_label(row.cells[column]):
+                return DataError(
+                    f"{sheet.location}, row {row.number}: column {index + 1} is a second {column!r}, which differs",
+                    remedy="combine the two columns into one, or give the irrelevant one another name",
+                )
+    return None
+
+
+def _find_unsplit_lists(sheet: ManifestSheet) -> DataError | None:
+    """Return an error for cells that list several known findings in an unknown syntax."""
+    label_format = sheet.label_format
+    rows = sheet.accepted if label_format.unsplit_names else ()
+    numbers = [f"row {row.number}" for row in rows if label_format.unsplit_names & {*label_format.values(row.cells)}]
+    if not numbers:
+        return None
+    return DataError(
+        f"{sheet.location}, {format_rows(numbers)}: {sheet.columns['label']!r} lists several findings in a syntax that "
+        "is not read",
+        remedy="write only | between them, as in effusion|nodule; if such a text is one finding, map it in data.labels",
+    )
 
 
 def _drop_rows_without_data(

@@ -12,7 +12,7 @@ A mark is the value of a finding's cell: 1 (present), 0 (absent), -1 (uncertain)
 
 import re
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence, Set
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from difflib import SequenceMatcher
 from functools import cache
 from itertools import product
@@ -96,6 +96,7 @@ class LabelFormat:
         unused_mappings: the keys of `ManifestOptions.labels` that do not occur in the manifest.
         similar_findings: maps ignored names, such as "small effusion", to the model's findings that they resemble.
             Those findings are unknown for images with such a label.
+        unsplit_names: the `ignored` names that hold several known ones, such as `PE and NOD`.
         blank_words: the words that count as an empty cell.
         merges_rows: whether several rows may list findings of the same image.
         assumes_complete: whether unlisted findings count as absent although this was not configured.
@@ -107,6 +108,7 @@ class LabelFormat:
     ignored: Sequence[str] = ()
     unused_mappings: Sequence[str] = ()
     similar_findings: Mapping[str, Sequence[str]] = {}
+    unsplit_names: Set[str] = frozenset()
     blank_words: Sequence[str] = ()
     merges_rows: bool = False
     assumes_complete: bool = False
@@ -216,14 +218,16 @@ class FindingList(LabelFormat):
             name for name in annotated | listed_findings if not options.findings or name in options.findings
         )
         self.ignored = tuple(name for name in listed_findings if name not in self.findings)
-        similar = {
-            name: [
-                finding
-                for finding in options.findings
-                if _padded_words(finding) in _padded_words(name) or resembles(name, finding)
-            ]
+        meanings = map_finding_names({*options.findings, *options.labels} - {"", OTHER_LABELS_KEY}, options)
+        contained = {
+            name: {meanings[known] or known for known in _find_names(name, meanings)}
             for name, target in self.names.items()
             if target in self.ignored
+        }
+        self.unsplit_names = {name for name, findings in contained.items() if len(findings) > 1}
+        similar = {
+            name: [finding for finding in options.findings if finding in findings or resembles(name, finding)]
+            for name, findings in contained.items()
         }
         self.similar_findings = {name: findings for name, findings in similar.items() if findings}
         self.assumes_complete = is_complete and not self._negated and not annotated
@@ -265,6 +269,15 @@ def _split_cell(cell: str) -> CellTexts:
 def _padded_words(name: str) -> str:
     """Return a name's words joined and surrounded by spaces, so that `in` matches whole words only."""
     return " ".join(["", *re.findall(r"\w+", normalize_label(name)), ""])
+
+
+def _find_names(text: str, names: Iterable[str]) -> Iterator[str]:
+    """Yield the names that a text has as whole words, but none that is only a part of a longer one."""
+    rest = _padded_words(text)
+    for name in sorted(names, key=lambda name: (-len(name), name)):
+        if _padded_words(name).strip() and _padded_words(name) in rest:
+            rest = rest.replace(_padded_words(name), " | ")
+            yield name
 
 
 def _split_conjunction(part: str, known_names: Set[str]) -> Sequence[str]:

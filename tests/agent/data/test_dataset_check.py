@@ -10,6 +10,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from PIL import Image
+from typer.testing import CliRunner
 
 from agent.data.dataset_check import run_check
 from agent.settings import Data
@@ -17,6 +18,7 @@ from datavector.artifacts.base_model import save_base
 from datavector.backbones.dinov2 import DINOV2_CONFIGS
 from datavector.backbones.factory import DEFAULT
 from datavector.base_creation.create_base import create_base
+from datavector.commands.main import command_line
 from datavector.data import CheckResult
 from datavector.data.io.dicom import read_dicom_info
 from datavector.errors import UsageError
@@ -28,6 +30,7 @@ from tests.datavector.release.browser import CHROMIUM, browser
 from tests.datavector.training.dinov2 import TINY_SHAPE
 from tests.datavector.training.samples import CLASSES, colour_base
 from tests.files.dicom import write_dicom
+from tests.integration.conftest import draw_images
 
 
 @pytest.fixture(autouse=True)
@@ -376,3 +379,17 @@ def test_summary_needs_no_torch(folder, tmp_path):
     assert (tmp_path / "north.txt").is_file()
     assert "agent.data.dataset_check" in imports
     assert " torch\n" not in imports
+
+
+def test_check_of_an_agents_settings_needs_patient_ids_or_the_setting(tmp_path: Path):
+    draw_images(tmp_path / "images", seed=0, images=30)
+    (tmp_path / "agent.toml").write_text('[data]\npath = "images"')
+    (tmp_path / "classes.txt").write_text("\n".join(folder.name for folder in tmp_path.glob("images/*")))
+
+    def passes(*arguments: str) -> bool:
+        command = ["check", *arguments, f"--classes={tmp_path}/classes.txt", f"--summary={tmp_path}/summary.txt"]
+        return CliRunner().invoke(command_line(), command).exit_code == 0
+
+    assert passes(f"{tmp_path}/images")
+    assert not passes(f"--config={tmp_path}/agent.toml")
+    assert passes(f"--config={tmp_path}/agent.toml", "--set=data.one_image_per_patient=true")

@@ -71,6 +71,7 @@ class History:
                 "path": self.archive.folder,
                 "consent": {"consent": "yes"} if self.reads_consent else {},
                 "select": {"view": "front"} if self.theme == "patients" else {},
+                "one_image_per_patient": True,
                 "watch": self.mode == "watching",
             },
             training={"enabled": self.mode != "evaluating", "epochs": 2, "batch_size": 32, "device": "cpu"},

@@ -145,7 +145,7 @@ def hospital(receiver, connect, authority, tmp_path, task):
                 "key": authority / f"{name}.key",
                 "ca": authority / "ca.crt",
             },
-            data={"path": tmp_path / name, "watch": watch}
+            data={"path": tmp_path / name, "watch": watch, "one_image_per_patient": True}
             | ({"assessed_findings": CLASSES} if task == "multilabel" else {}),
             training={"epochs": epochs, "device": "cpu"},
         )

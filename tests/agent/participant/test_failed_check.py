@@ -11,6 +11,7 @@ from agent.state_folder import AGENT
 from agent.transport.disclosure_ledger import EntryKind
 from agent.withdrawal import withdraw
 from datavector.artifacts.base_model import BaseModelFolder
+from datavector.data import ImageDataset, ImageRecord
 from datavector.errors import DataError
 from datavector.release import DESCRIPTION_FILE
 from datavector.utils.fs import claim_folder, write_json
@@ -134,3 +135,34 @@ def test_stopped_agent_hears_of_a_revocation(stopped, receiver, caplog):
     receiver.reconcile()
     north.run(1)
     assert "STOP USING" in caplog.text
+
+
+def test_nothing_is_uploaded_until_the_images_have_patients(hospital):
+    north = hospital("north")
+    north.restart(one_image_per_patient=False)
+    with pytest.raises(DataError, match="has a patient ID"):
+        north.run_once()
+    assert not count_uploads(north)
+    north.write_manifest()
+    north.restart(consent={"consent": "yes"})
+    north.run_once()
+    assert north.first_vectors == 1
+
+
+def test_agent_that_misread_labels_stop_still_deletes_an_objectors_image(consenting):
+    north = consenting("north")
+    north.run_once()
+
+    def cached_bytes():
+        return b"".join(file.read_bytes() for file in north.agent.state.images.iterdir())
+
+    base = BaseModelFolder.load(next(north.agent.state.root.glob("bases/*/")))
+    record = ImageRecord(north.files[0], (base.classes[0],))
+    pixels = ImageDataset([record], base.classes).decode(base.input).images.numpy().tobytes()
+    assert pixels in cached_bytes()
+    north.write_manifest(north.files[0])
+    manifest = north.folder / "manifest.csv"
+    manifest.write_text(manifest.read_text().replace("\n", ",Label\n") + ",")
+    with pytest.raises(DataError, match="is a second 'label'"):
+        north.run_once()
+    assert pixels not in cached_bytes()

@@ -372,3 +372,39 @@ def test_unknown_finding_error_redacts_possible_patient_names(tmp_path: Path, mo
         (tmp_path / folder / "1.png").touch()
     with pytest.raises(DataError, match=r"none of the model's findings \(nodule\), but nodules;"):
         read_records(tmp_path, ManifestOptions(classes=multilabel_classes(["nodule"])))
+
+
+@pytest.mark.parametrize("second", ["effusion", "effusion.1", "Effusion...4"])
+def test_repeated_finding_column_is_an_error_if_it_disagrees(tmp_path: Path, second: str) -> None:
+    text = f"file,effusion,nodule,{second}\na.png,1,0,1.0\nb.png,0,1,"
+    assert labels_by_stem(create_dataset(tmp_path, text))["b"] == "no effusion|nodule"
+    with pytest.raises(DataError, match="row 3: column 4 "):
+        labels_by_stem(create_dataset(tmp_path, f"{text}1"))
+
+
+@pytest.mark.parametrize("header", ["file,x,y,x", "file,label,other,Label"])
+def test_repeated_class_column_that_disagrees_is_an_error(tmp_path: Path, header: str) -> None:
+    with pytest.raises(DataError, match="row 2: column 4 "):
+        read_records(create_dataset(tmp_path, f"{header}\na.png,0,1,1\nb.png,1,0,1"))
+
+
+ABBREVIATED = replace(OPTIONS, labels={"PE": "effusion", "pleural effusion": "effusion", "3": "nodule", "DEV": ""})
+
+
+def read_cell(folder: Path, cell: str, options: ManifestOptions = ABBREVIATED) -> str:
+    quoted = cell.replace('"', '""')
+    path = create_dataset(folder, f'file,label\na.png,PE|3\nb.png,No Finding\nc.png,"{quoted}"')
+    return labels_by_stem(path, options)["c"]
+
+
+@pytest.mark.parametrize("cell", ['{"choices": ["PE", "3"]}', "PE 3", "PE/DEV", "effusion and nodule"])
+def test_findings_in_an_unknown_syntax_are_an_error_unless_the_text_is_mapped(tmp_path: Path, cell: str) -> None:
+    with pytest.raises(DataError, match="row 4: 'label' lists several findings"):
+        read_cell(tmp_path, cell)
+    mapped = replace(ABBREVIATED, labels={**ABBREVIATED.labels, cell: "effusion"})
+    assert read_cell(tmp_path, cell, mapped) == "effusion|no nodule"
+
+
+@pytest.mark.parametrize("cell", ['{"choices": ["PE", "other"]}', "small pleural effusion", "PE/effusion"])
+def test_one_finding_in_an_unknown_text_is_unknown(tmp_path: Path, cell: str) -> None:
+    assert read_cell(tmp_path, cell) == "no nodule"

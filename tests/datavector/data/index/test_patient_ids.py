@@ -1,13 +1,16 @@
 """Patient identification when DICOM headers and folder names disagree."""
 
 from collections import defaultdict
+from contextlib import nullcontext
 from pathlib import Path
 
 import numpy as np
 import pytest
 
+from datavector.data import ImageDataset, ManifestOptions
 from datavector.errors import DataError
-from tests.datavector.data.index.manifests import read_records
+from datavector.labels import Classes
+from tests.datavector.data.index.manifests import create_manifest, read_records
 from tests.files.dicom import write_dicom
 
 LABELS = ("normal", "cancer")
@@ -177,3 +180,22 @@ def test_scouts_are_kept_when_dataset_has_no_other_images(tmp_path: Path) -> Non
     for n in range(4):
         write_instance(tmp_path, f"{LABELS[n % 2]}/{n}.dcm", f"P{n}", ImageType=["ORIGINAL", "PRIMARY", "LOCALIZER"])
     assert len(read_records(tmp_path)) == 4
+
+
+@pytest.mark.parametrize(
+    ("column", "cells", "options", "is_usable"),
+    [
+        ("MRN", "1 2", {}, False),
+        ("MRN", "1 2", {"columns": {"patient": "MRN"}}, True),
+        ("MRN", "1 2", {"one_image_per_patient": True}, True),
+        ("patient", "unknown xxx", {}, False),
+        ("patient", "unknown 00", {}, True),
+        ("lesion_id", "1 2", {}, True),
+        ("study", "1 2", {"classes": Classes(max_images=2)}, False),
+    ],
+)
+def test_agent_needs_a_patient_id_or_the_setting(tmp_path: Path, column, cells, options, is_usable) -> None:
+    text = "file,label,{}\na.png,x,{}\nb.png,y,{}".format(column, *cells.split())
+    dataset = ImageDataset.read(create_manifest(tmp_path, text, "a.png", "b.png"), ManifestOptions(**options))
+    with nullcontext() if is_usable else pytest.raises(DataError, match=r"data\.one_image_per_patient"):
+        dataset.require_usable()
