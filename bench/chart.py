@@ -11,8 +11,8 @@ from pathlib import Path
 from bench.accuracy import ALONE, Column, average, score_seeds
 from bench.common.cli import create_parser
 from datavector.evaluation.bootstrap import AUROC_WITHIN
+from datavector.evaluation.gain import format_difference
 from datavector_trials.simulation.experiment import POOLED_TRAINING, merged_name
-from datavector_trials.simulation.report.results import format_difference
 
 MERGED = merged_name(1)
 PANELS = {  # the title of each column of `bench.accuracy.score`

@@ -14,7 +14,7 @@ import json
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 import numpy as np
@@ -26,16 +26,16 @@ from datavector.artifacts.vector_noise import default_min_noise
 from datavector.backbones.dinov2 import DINOV2_CONFIGS
 from datavector.data.predictions_csv import PREDICTIONS_FILE, write_predictions
 from datavector.evaluation.patient_ids import PatientIds
-from datavector.labels import LABEL_SEPARATOR, Labels
-from datavector_trials.simulation.experiment import FED3R, PLAIN_SUM, POOLED_TRAINING, alone_name, merged_name
+from datavector.evaluation.samples import Samples
+from datavector.labels import LABEL_SEPARATOR, Classes, Labels, multilabel_classes
+from datavector_trials.simulation.experiment import FED3R, PLAIN_SUM, POOLED_TRAINING, merged_name
 from datavector_trials.simulation.federation import Federation
 from datavector_trials.simulation.inputs.workspace import INPUTS_FILE
 from datavector_trials.simulation.options import FedAvgOptions, PolicyOptions, RowKind
 from datavector_trials.simulation.report.chart import draw_chart
-from datavector_trials.simulation.report.cross_site import PERSONALISED, CrossSite, ModelLogits
-from datavector_trials.simulation.report.results import Row, SimulationResult
+from datavector_trials.simulation.report.comparisons import ModelLogits, compare
+from datavector_trials.simulation.report.results import PERSONALISED, alone_name
 from datavector_trials.simulation.report.verdict import with_verdict
-from datavector_trials.simulation.report.within_hospitals import StratifiedSamples
 
 RESULTS = Path(__file__).with_name("results")
 FEDAVG_OPTIONS = FedAvgOptions(rounds=10, learning_rate=2.5e-5)
@@ -67,7 +67,7 @@ class Recording:
         manifest: the rows of the data set.
     """
 
-    test: StratifiedSamples
+    test: Samples
     models: Mapping[str, ModelLogits]
     classes: Sequence[str] = ()
     own_models: Mapping[str, FloatArray] = field(default_factory=dict)
@@ -129,12 +129,7 @@ def main() -> None:
     arguments = parser.parse_args()
     added = add_models(arguments.add, arguments.add / PREDICTIONS_FILE, arguments.data) if arguments.add else None
     recording = Recording.load(arguments.data, arguments.recipe or added)
-    test = recording.test
-    models = [*recording.models.values()]
-    rows = [Row(model.kind, model.model, test.bootstrap_all_metrics(model.logits)) for model in models if model.kind]
-    matrix = CrossSite.compute(test, models, {}) if test.ranked_classes else None
-    patients = len(set(test.patients))
-    result = SimulationResult(rows, len(test.labels), patients, patient_ids=PatientIds.ALL, cross_site=matrix)
+    result = replace(compare(recording.test, [*recording.models.values()]), patient_ids=PatientIds.ALL)
     print(with_verdict(result))
     if arguments.chart:
         draw_chart(result, arguments.chart)
@@ -231,16 +226,15 @@ def _recipe_folder(data: Path, recipe: str | None) -> Path:
     return matching[0]
 
 
-def _test_set(
-    samples: Sequence[Mapping[str, str]], classes: Sequence[str], *, is_multilabel: bool
-) -> StratifiedSamples:
+def _test_set(samples: Sequence[Mapping[str, str]], classes: Sequence[str], *, is_multilabel: bool) -> Samples:
     labels: Labels
     if is_multilabel:
         findings = [row["label"].split(LABEL_SEPARATOR) for row in samples]
         labels = np.array([[name in present for name in classes] for present in findings], dtype=np.int64)
     else:
         labels = np.array([classes.index(row["label"]) for row in samples])
-    return StratifiedSamples(labels, [row["patient"] for row in samples], [row["hospital"] for row in samples])
+    names = multilabel_classes(classes) if is_multilabel else Classes(classes)
+    return Samples(names, labels, [row["patient"] for row in samples], [row["hospital"] for row in samples])
 
 
 def _file_name(model: str) -> str:

@@ -6,12 +6,11 @@ import numpy as np
 import torch
 
 from agent.data.last_result import cached_array
-from agent.evaluation.prevalence_adjusted import BASE
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.backbones.factory import build_model, load_weights
 from datavector.head.case_pooling import CaseSizes
-from datavector.personalisation.overview import OWN_MODEL
+from datavector.personalisation.overview import BASE, OWN_MODEL
 from datavector.training.inference import run_inference
 from datavector.utils.digest_cache import cached_sha256
 

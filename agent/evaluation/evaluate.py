@@ -31,7 +31,6 @@ from datavector.artifacts.safetensors_io import FloatArray
 from datavector.data import DecodedImages, ImageDataset, WarningNote
 from datavector.data.predictions_csv import PREDICTIONS_FILE, write_predictions
 from datavector.errors import BaseModelError, DataError, UsageError
-from datavector.evaluation.classification import format_with_margin
 from datavector.evaluation.decisions import ClassDecisions, DecisionCounts
 from datavector.evaluation.roc import format_percent_interval
 from datavector.inference.heatmap import compute_heatmap
@@ -267,73 +266,57 @@ def _find_base_model(state: StateFolder, model: Model) -> BaseModelFolder | None
 
 
 def _print_overview(comparison: Comparison) -> None:
-    console = wide_console()
     overview = comparison.overview
     link = f"The personalised model's report: {comparison.built_report}\n" if comparison.built_report else ""
-    console.print(f"\n{comparison.verdict()}\n{link}", markup=False, highlight=False)
-    table = Table(*overview.header)
-    for cells in overview.cells:
-        table.add_row(*cells)
-    console.print(table)
-    console.print("\n".join([overview.legend, *overview.differences, ""]), markup=False, highlight=False)
+    _print_text(f"\n{comparison.verdict()}\n{link}")
+    _print_table(*overview.lines)
+    _print_text(overview.legend, *overview.differences, "")
 
 
 def _print_decisions(comparison: Comparison) -> None:
-    console = wide_console()
-    if comparison.decisions:
-        console.print(f"Decisions of {comparison.subject}:")
-    console.print(str(comparison.decision_summary()), markup=False, highlight=False)
     if not comparison.decisions:
+        _print_text(str(comparison.decision_summary()))
         return
+    _print_text(f"Decisions of {comparison.subject}:", str(comparison.decision_summary()))
     if comparison.is_averaged:
-        console.print(_decision_table(f"{comparison.total_noun}s, by average score", comparison.decisions))
-    console.print(_decision_table(f"{comparison.classes.unit}s", comparison.image_decisions))
+        _print_decision_table(f"{comparison.total_noun}s, by average score", comparison.decisions)
+    _print_decision_table(f"{comparison.classes.unit}s", comparison.image_decisions)
 
 
-def _decision_table(heading: str, decisions: Sequence[ClassDecisions]) -> Table:
-    table = Table(heading, *DecisionCounts._fields)
+def _print_decision_table(heading: str, decisions: Sequence[ClassDecisions]) -> None:
+    lines = []
     for label, with_class, without_class in decisions:
-        table.add_row(Text(f"with {label}"), *map(str, with_class))
-        table.add_row("  without it", *map(str, without_class))
-    return table
+        lines += [[f"with {label}", *map(str, with_class)], ["  without it", *map(str, without_class)]]
+    _print_table([heading, *DecisionCounts._fields], *lines)
 
 
 def _print_comparison(comparison: Comparison) -> None:
-    console = wide_console()
-    _, plural = comparison.class_nouns
     overall = " ".join([*comparison.overall_sentences(), comparison.patient_id_warning]).strip()
-    rule = (
-        "At a threshold of 0.5"
-        if comparison.classes.is_multilabel
-        else "With the most probable class as the prediction"
-    )
-    for sentence in (f"\n{rule}:", *comparison.class_sentences(), overall):
-        console.print(sentence, markup=False, highlight=False)
+    is_multilabel = comparison.classes.is_multilabel
+    rule = "At a threshold of 0.5" if is_multilabel else "With the most probable class as the prediction"
+    _print_text(f"\n{rule}:", *comparison.class_sentences(), overall)
     if results := comparison.threshold_results():
         averaged = ", by each patient's average score" if comparison.is_averaged else ""
-        console.print(f"\nAt {comparison.subject}'s thresholds, without refused images{averaged}:")
-        table = Table("threshold", "sensitivity", "false positives", "PPV")
+        _print_text(f"\nAt {comparison.subject}'s thresholds, without refused images{averaged}:")
+        lines = []
         for result in results:
-            sensitivity = format_percent_interval(result.true_positives.rate)
-            false_positive_rate = format_percent_interval(result.false_positives.rate)
-            table.add_row(Text(f"{result.label}, {result.name}"), sensitivity, false_positive_rate, result.format_ppv())
-        console.print(table)
-    for sentence in comparison.threshold_shortfalls():
-        console.print(sentence, markup=False, highlight=False)
-    table = Table("model", "balanced accuracy", f"{plural} included", "mean AUROC")
-    for name, score in comparison.scores():
-        balanced = format_with_margin(score["balancedAccuracy"], score["balancedMargin"])
-        auroc = format_percent_interval(score["auroc"])
-        if score["auroc"] and score["aurocClasses"] < score["classes"]:
-            auroc += f" over {score['aurocClasses']}"
-        table.add_row(comparison.name_subject(name), balanced, comparison.format_coverage(score["classes"]), auroc)
-    console.print(table)
-    if subgroups := comparison.subgroups():
-        table = Table(
-            "subgroup", f"{comparison.total_noun}s", f"mean AUROC of {comparison.subject}", f"{plural} included"
-        )
-        for name, patients, estimate, class_count in subgroups:
-            table.add_row(
-                Text(name), str(patients), format_percent_interval(estimate), comparison.format_coverage(class_count)
-            )
-        console.print(table)
+            rates = [format_percent_interval(side.rate) for side in (result.true_positives, result.false_positives)]
+            lines.append([f"{result.label}, {result.name}", *rates, result.format_ppv()])
+        _print_table(["threshold", "sensitivity", "false positives", "PPV"], *lines)
+    _print_text(*comparison.threshold_shortfalls())
+    _print_table(*comparison.model_lines())
+    _print_table(*comparison.subgroup_lines())
+
+
+def _print_text(*lines: str) -> None:
+    for line in lines:
+        wide_console().print(line, markup=False, highlight=False)
+
+
+def _print_table(header: Sequence[str], *lines: Sequence[str]) -> None:
+    """Print a table, unless it has no lines."""
+    table = Table(*header)
+    for cells in lines:
+        table.add_row(*map(Text, cells))
+    if lines:
+        wide_console().print(table)

@@ -33,6 +33,7 @@ from datavector.artifacts.safetensors_io import FloatArray
 from datavector.backbones.factory import load_weights
 from datavector.data import DecodedImages, ImageRecord
 from datavector.errors import MessageTooLarge, ReleaseError
+from datavector.evaluation.gain import Outcome
 from datavector.evaluation.patient_counts import (
     MAX_SUBGROUPS,
     PatientEvaluation,
@@ -233,8 +234,7 @@ class ReleaseEvaluator:
         judge(self.state, poll.version, comparison.overview.held_out.contradiction, self.records)
         comparison.write(self.state.page)
         write_tables(comparison, self.state.page)
-        gain = comparison.overview.gains.get((RELEASE, OWN_MODEL))
-        if gain and gain.is_clearly_worse and not gain.is_clearly_better:
+        if comparison.overview.gain(RELEASE, OWN_MODEL).outcome is Outcome.WORSE:
             logger.warning("%s is worse than this hospital's own model: see %s", poll.version, self.state.page)
 
     def _detect_ood(self, outputs: ModelOutputs, images: DecodedImages, detector: OodDetector) -> NDArray[np.bool_]:

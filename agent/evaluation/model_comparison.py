@@ -11,50 +11,47 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
-import torch
 from numpy.typing import NDArray
 from PIL import Image
 
-from agent.evaluation.prevalence_adjusted import (
-    AdjustedAccuracy,
-    Gain,
-    most_probable,
-    paired_difference,
-)
 from agent.evaluation.threshold_check import OperatingPoints, ThresholdResult, evaluate_thresholds
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.data import DecodedImages
-from datavector.evaluation.classification import format_with_margin
+from datavector.evaluation.bootstrap import ACCURACY, AUROC, BALANCED_ACCURACY, SENSITIVITY, SPECIFICITY
+from datavector.evaluation.classification import confusion_matrix
 from datavector.evaluation.decisions import MIN_GOOD_SENSITIVITY, ClassDecisions, DecisionCounts, describe_averaging
-from datavector.evaluation.patient_counts import (
-    EvaluationResults,
-    PatientIndex,
-    count_patients,
-    evaluate_logits,
-    evaluate_subgroups,
-    mask_ood_labels,
-    softmax,
-)
+from datavector.evaluation.gain import Outcome, format_difference
+from datavector.evaluation.patient_counts import count_patients, softmax
 from datavector.evaluation.patient_ids import PatientIds
-from datavector.evaluation.roc import Estimate, auroc, count_auroc_classes, format_rate, mean_auroc
+from datavector.evaluation.roc import format_percent_interval, format_rate
+from datavector.evaluation.samples import Array, Mask, Samples, most_probable
+from datavector.evaluation.table import Figure, Table, evaluate, prevalence_adjusted, proportion
 from datavector.inference.heatmap import Heatmap
 from datavector.inference.prevalence import Prevalence
-from datavector.labels import Classes, Labels, keep_classes, known_labels
+from datavector.labels import Classes, known_labels
 from datavector.personalisation.advice import REVOKED, Verdict, advise
 from datavector.personalisation.choice import MASKED_LOGIT, HeldOut, find_trained_classes
 from datavector.personalisation.cross_validation import CrossValidation
-from datavector.personalisation.overview import OWN_MODEL, PERSONALISED, RELEASE, Overview, Predictions, predictions_of
+from datavector.personalisation.overview import (
+    BASE,
+    OWN_MODEL,
+    PERSONALISED,
+    RELEASE,
+    Overview,
+    Predictions,
+    predictions_of,
+)
 from datavector.release import REPORT_FILE
 from datavector.release.formatting import model_warning
-from datavector.release.personalised import is_personalised
-from datavector.release.pooled_results import evaluate_reference_set
+from datavector.release.personalised import is_personalised, log_factors
 from datavector.templates import confusion_cells, png_data_url, render
 from datavector.utils.console import format_count, format_list
 from datavector.utils.fs import atomic_write
 
+ON_OWN_CLASSES = f"{RELEASE}, restricted to what you trained"  # no command serves it, so it gets no verdict
 MAX_ERROR_EXAMPLES = 60
 MAX_HEATMAPS = 12
 
@@ -67,10 +64,8 @@ class ClassResult(NamedTuple):
         abstentions: positive patients who get no prediction because they are out of distribution.
         negatives: negative patients who get a prediction.
         true_positives: positive patients for whom this is the most probable class.
-        adjusted_true_positives: the same after adjusting to the hospital's prevalence.
         false_positives: negative patients for whom this is the most probable class.
         expected: the sum of the predicted probabilities, which for a calibrated model is the number of positives.
-        aurocs: the AUROC of each of `Comparison.compared_models`.
     """
 
     label: str
@@ -78,10 +73,8 @@ class ClassResult(NamedTuple):
     abstentions: int
     negatives: int
     true_positives: int
-    adjusted_true_positives: int
     false_positives: int
     expected: float
-    aurocs: Sequence[Estimate | None]
 
 
 class ErrorExample(NamedTuple):
@@ -170,11 +163,9 @@ class Comparison:
     @cached_property
     def total_noun(self) -> str:
         """The noun for what totals count. A patient with two labels, as for two knees, is in them twice."""
-        columns = self.images.labels.numpy().reshape(len(self.images), -1).T
-        has_pairs = any(
-            len(PatientIndex.from_labels(labels, self.patients).labels) > count_patients(labels, self.patients)
-            for labels in columns
-        )
+        samples = self._samples
+        labelled = (positives | negatives for _, _, positives, negatives in samples.sides)
+        has_pairs = any(entries.sum() > samples.count_patients(entries) for entries in labelled)
         return f"{self.noun}-label pair" if has_pairs else self.noun
 
     @property
@@ -188,60 +179,101 @@ class Comparison:
             missing = f"Some {unit}s have no patient ID: a sample is one patient, or one such {unit}."
         return f"{missing} Without IDs, one patient's {unit}s can be in both training and test data."
 
-    @property
-    def _labels(self) -> Labels:
-        """The labels, with those of out-of-distribution images set to unknown."""
-        labels = self.images.labels.numpy()
-        return labels if self.is_ood is None else mask_ood_labels(labels, self.is_ood)
+    @cached_property
+    def _samples(self) -> Samples:
+        return Samples(self.classes, self.images.labels.numpy(), self.patients)
 
-    @property
-    def compared_models(self) -> list[str]:
-        """The names of the release and, if it exists, of the own model."""
-        return [name for name in (RELEASE, OWN_MODEL) if name in self.logits]
+    @cached_property
+    def _accepted(self) -> Samples:
+        """The samples that get a prediction."""
+        return self._samples.without(self.is_ood)
 
     @property
     def class_nouns(self) -> tuple[str, str]:
         """The singular and plural noun for this model's classes."""
         return ("finding", "findings") if self.classes.is_multilabel else ("class", "classes")
 
-    def format_coverage(self, class_count: int) -> str:
-        """Format how many of the classes a mean covers, such as "3 of 5"."""
-        return f"{class_count} of {len(self.classes.output_names)}"
+    @cached_property
+    def table(self) -> Table:
+        """The figures on the samples that get a prediction. `overview` has those on all samples."""
+        others = {name: logits for name, logits in self.logits.items() if name != OWN_MODEL}
+        figures = [*evaluate(self._accepted, others, metrics=(BALANCED_ACCURACY, AUROC, SENSITIVITY, SPECIFICITY))]
+        figures += [*self._own_model_figures(), *self._accuracy_figures(), *self._subgroup_figures()]
+        if self.is_ood is not None:
+            for label, (refused, _), patients in self._count_abstentions(self._samples):
+                figures += proportion(RELEASE, "abstention_rate", refused, patients, label)
+        for label, name, _, found, alarms in self.threshold_results():
+            figures += proportion(RELEASE, SENSITIVITY, found.flagged, found.patients, label, name)
+            figures += proportion(RELEASE, "false_positive_rate", alarms.flagged, alarms.patients, label, name)
+        return Table(figures)
+
+    @property
+    def _shared(self) -> Samples:
+        return replace(self._accepted, shared=self._held_out.own_classes)
+
+    def _own_model_figures(self) -> list[Figure]:
+        """Compare the own model with the release, both restricted to the own model's classes."""
+        if OWN_MODEL not in self.logits:
+            return []
+        untrained = self.untrained_classes()
+        release = ON_OWN_CLASSES if untrained else RELEASE
+        logits = {release: self._mask_untrained(self.logits[RELEASE]), OWN_MODEL: self.model_logits(OWN_MODEL)}
+        table = evaluate(self._shared, logits, [(release, OWN_MODEL)], (BALANCED_ACCURACY, AUROC))
+        return [figure for figure in table if figure.label not in untrained]
+
+    def _accuracy_figures(self) -> list[Figure]:
+        """Score all models, without and with adjustment to the hospital's prevalence."""
+        logits = {name: self.model_logits(name) for name in self.logits}
+        # Leave-one-out: an image's own label is not counted in its prior, since it would leak into its prediction.
+        log_prior = np.log(self.prevalence.weights(self.classes, leave_out=self._accepted.labels))
+        adjusted = {name: values + log_prior for name, values in logits.items()}
+        adjusted[RELEASE] -= log_factors(self.odds_factors, self.classes)
+        pairs = [(RELEASE, OWN_MODEL)] if OWN_MODEL in logits else []
+        return [
+            *evaluate(self._shared, logits, metrics=[ACCURACY]),
+            *prevalence_adjusted(evaluate(self._shared, adjusted, pairs, [ACCURACY])),
+            *prevalence_adjusted(evaluate(self._shared, {RELEASE: adjusted[RELEASE]}, metrics=[SENSITIVITY])),
+        ]
+
+    def _subgroup_figures(self) -> Iterator[Figure]:
+        for name, (mask, patients) in self.subgroups.items():
+            table = evaluate(self._accepted.subset(mask), {RELEASE: self.logits[RELEASE][mask]}, metrics=[AUROC])
+            yield from (figure._replace(subgroup=name, samples=patients) for figure in table if not figure.label)
 
     @cached_property
-    def adjusted(self) -> AdjustedAccuracy:
-        """The accuracy of all models, with and without prevalence adjustment."""
-        logits = {name: self.model_logits(name) for name in self.logits}
-        return AdjustedAccuracy.compute(
-            self._labels,
-            self.patients,
-            self.classes,
-            logits,
-            self.prevalence,
-            self._held_out.own_classes,
-            self.odds_factors,
-        )
+    def subgroups(self) -> dict[str, tuple[Mask, int]]:
+        """The samples of each subgroup, such as "sex: female", and how many of its patients get a prediction."""
+        records = self.images.records
+        subgroups = {}
+        for attribute, value in sorted({entry for record in records for entry in record.subgroups.items()}):
+            mask = np.array([record.subgroups.get(attribute) == value for record in records])
+            if value and (patients := count_patients(self._accepted.without(~mask).labels, self.patients)):
+                subgroups[f"{attribute}: {value}"] = mask, patients
+        return subgroups
 
     @cached_property
     def decisions(self) -> list[ClassDecisions]:
         """The decisions on patients' mean scores: on the critical class if it occurs, then by rising sensitivity."""
-        abstained = self._count(RELEASE, min_patients=0).ood_patients
-        if abstained is None:
-            return []
-        abstained_by_group = abstained.reshape(-1, self.classes.softmax_size).sum(axis=1)
-        decisions = []
-        for label, is_positive, scores in self._patient_scores():
-            if thresholds := self._thresholds.get(label):
-                index = self.classes.index(label)
-                abstained_others = abstained_by_group[index // self.classes.softmax_size] - abstained[index]
-                with_class, without_class = (
-                    DecisionCounts.from_scores(Counter(scores[mask].tolist()).items(), thresholds, int(count))
-                    for mask, count in ((is_positive, abstained[index]), (~is_positive, abstained_others))
-                )
-                decisions.append(ClassDecisions(label, with_class, without_class))
         return sorted(
-            decisions, key=lambda row: (not row.with_class.total, row.label != self.critical, row.sensitivity)
+            self._count_decisions(self._samples),
+            key=lambda row: (not row.with_class.total, row.label != self.critical, row.sensitivity),
         )
+
+    def _count_decisions(self, samples: Samples) -> Iterator[ClassDecisions]:
+        abstentions = {label: counts for label, counts, _ in self._count_abstentions(samples)}
+        for label, is_positive, scores in self._patient_scores(samples.without(self.is_ood)):
+            if self.is_ood is not None and (thresholds := self._thresholds.get(label)):
+                with_class, without_class = (
+                    DecisionCounts.from_scores(Counter(scores[mask].tolist()).items(), thresholds, refused)
+                    for mask, refused in zip((is_positive, ~is_positive), abstentions[label], strict=True)
+                )
+                yield ClassDecisions(label, with_class, without_class)
+
+    def _count_abstentions(self, samples: Samples) -> Iterator[tuple[str, list[int], int]]:
+        """Yield each class, its positive and its negative patients who get no prediction, and all its positives."""
+        for every, kept in zip(samples.sides, samples.without(self.is_ood).sides, strict=True):
+            refused = [every.positives.sum() - kept.positives.sum(), every.negatives.sum() - kept.negatives.sum()]
+            yield every.label, [*map(int, refused)], int(every.positives.sum())
 
     @property
     def is_averaged(self) -> bool:
@@ -252,8 +284,8 @@ class Comparison:
     @cached_property
     def image_decisions(self) -> list[ClassDecisions]:
         """The decisions of `predict` and `serve`, which see one image or case at a time; ordered as `decisions`."""
-        records = tuple(replace(record, group="") for record in self.images.records)
-        by_label = {row.label: row for row in replace(self, images=replace(self.images, records=records)).decisions}
+        single_images = replace(self._samples, patients=[""] * len(self.images))
+        by_label = {row.label: row for row in self._count_decisions(single_images)}
         return [by_label[row.label] for row in self.decisions]
 
     def decision_summary(self) -> Verdict:
@@ -322,45 +354,21 @@ class Comparison:
         return sentences
 
     def by_class(self) -> list[ClassResult]:
-        """Compute the results for each class or finding, in the model's output order."""
-        # With min_patients=1, a finding that all patients have would be dropped for lack of negatives.
-        counts = {name: self._count(name, min_patients=0) for name in self.compared_models}
-        # Selects the classes to report: all of them, or for a multi-label model the "present" class of each finding.
-        reported_classes = self.classes.output_slice
-        confusion = counts[RELEASE].confusion
-        true_positives = np.diag(confusion)[reported_classes]
-        false_positives = confusion.sum(axis=0)[reported_classes] - true_positives
-        adjusted_true_positives = self.adjusted.true_positives()[reported_classes]
-        abstentions = counts[RELEASE].ood_patients
-        untrained = self.untrained_classes()
+        """Read the release's results for each class or finding from the table, in the model's output order."""
         results = []
-        for index, (label, is_positive, probabilities) in enumerate(self._patient_scores()):
-            aurocs: list[Estimate | None] = []
-            for name, model_counts in counts.items():
-                if model_counts.scores is None or (name == OWN_MODEL and label in untrained):
-                    aurocs.append(None)
-                else:
-                    aurocs.append(auroc(*model_counts.scores[reported_classes][index]))
-            abstained = 0 if abstentions is None else int(abstentions[reported_classes][index])
+        for label, _, scores in self._patient_scores(self._accepted):
+            refused, _ = self.table.counts(RELEASE, "abstention_rate", label=label)
+            found, positives = self.table.counts(RELEASE, SENSITIVITY, label=label)
+            cleared, negatives = self.table.counts(RELEASE, SPECIFICITY, label=label)
             results.append(
-                ClassResult(
-                    label=label,
-                    patients=int(is_positive.sum()) + abstained,
-                    abstentions=abstained,
-                    negatives=int((~is_positive).sum()),
-                    true_positives=int(true_positives[index]),
-                    adjusted_true_positives=int(adjusted_true_positives[index]),
-                    false_positives=int(false_positives[index]),
-                    expected=float(probabilities.sum()),
-                    aurocs=aurocs,
-                )
+                ClassResult(label, positives + refused, refused, negatives, found, negatives - cleared, scores.sum())
             )
         return results
 
     def threshold_results(self) -> list[ThresholdResult]:
         """Evaluate all thresholds of the release on these patients."""
         results: list[ThresholdResult] = []
-        for label, is_positive, probabilities in self._patient_scores():
+        for label, is_positive, probabilities in self._patient_scores(self._accepted):
             results += evaluate_thresholds(label, is_positive, probabilities, (self.points or {}).get(label, {}))
         return results
 
@@ -368,22 +376,38 @@ class Comparison:
         """Describe the thresholds that perform significantly worse here than the release states."""
         return [sentence for result in self.threshold_results() for sentence in result.shortfalls()]
 
-    def scores(self) -> list[tuple[str, Mapping[str, Any]]]:
-        """Return each model's title and metrics (balanced accuracy, AUROC), with the keys of `release.json`.
+    def model_lines(self) -> list[list[str]]:
+        """Format each model's balanced accuracy and mean AUROC, below a header."""
+        lines = [["model", "balanced accuracy", f"{self.class_nouns[1]} included", "mean AUROC"]]
+        for name in (RELEASE, ON_OWN_CLASSES, OWN_MODEL, BASE):
+            if balanced := self.table.get(name, BALANCED_ACCURACY):
+                auroc = self.table.get(name, AUROC)
+                area = format_percent_interval(auroc and auroc.estimate)
+                area += f" over {auroc.classes}" if auroc and auroc.classes != balanced.classes else ""
+                accuracy = format_percent_interval(balanced.estimate, decimals=1)
+                lines.append([self.name_subject(name), accuracy, self._format_coverage(balanced), area])
+        return lines
 
-        If the own model lacks classes, it is scored on its own classes, preceded by the release on the same ones.
-        """
-        rows = []
-        for name in self.logits:
-            if name == OWN_MODEL and self.untrained_classes():
-                restricted = self._restrict_to_trained()
-                rows.append((self._restricted_release, restricted._count(RELEASE)))
-                rows.append((OWN_MODEL, restricted._count(OWN_MODEL)))
-            else:
-                rows.append((name, self._count(name)))
-        # The aggregator's own scoring function is reused; it returns its metrics under the key "site".
-        scores = [(title, evaluate_reference_set(counts)["site"]) for title, counts in rows]
-        return [(title, score) for title, score in scores if score]
+    def subgroup_lines(self) -> list[list[str]]:
+        """Format the release's mean AUROC in each subgroup, below a header."""
+        lines = [["subgroup", f"{self.noun}s", f"mean AUROC of {self.subject}", f"{self.class_nouns[1]} included"]]
+        for name, (_, patients) in self.subgroups.items():
+            auroc = self.table.get(RELEASE, AUROC, subgroup=name)
+            area = format_percent_interval(auroc and auroc.estimate)
+            lines.append([name, str(patients), area, self._format_coverage(auroc)])
+        return lines
+
+    def _format_coverage(self, figure: Figure | None) -> str:
+        """Format how many of the classes a mean covers, such as "3 of 5"."""
+        return f"{figure.classes if figure else 0} of {len(self.classes.output_names)}"
+
+    def adjusted_sentence(self) -> str:
+        """Compare the release with the own model, both adjusted to the hospital's prevalence; "" without that."""
+        gain = self.table.estimate(RELEASE, "adjusted_accuracy", minus=OWN_MODEL)
+        if gain is None:
+            return ""
+        points = format_difference(gain, " points of adjusted accuracy")
+        return f"{self.subject.capitalize()} is {Outcome.of(gain)} than {OWN_MODEL}: {points}."
 
     @cached_property
     def contradiction_warning(self) -> str:
@@ -397,43 +421,6 @@ class Comparison:
         """List the classes or findings that the own model was not trained on."""
         is_trained = self._held_out.own_classes[self.classes.output_slice]
         return [label for label, trained in zip(self.classes.output_names, is_trained, strict=True) if not trained]
-
-    def subgroups(self) -> list[tuple[str, int, Estimate | None, int]]:
-        """Return per subgroup its name, its patients, the release's mean AUROC, and the classes in that mean."""
-        attributes = [record.subgroups for record in self.images.records]
-        by_subgroup = evaluate_subgroups(self._labels, self.logits[RELEASE], self.patients, attributes, min_patients=1)
-        rows = []
-        for (attribute, value), all_histograms in by_subgroup.items():
-            histograms = all_histograms[self.classes.output_slice]
-            patients = int(histograms.sum(axis=(1, 2)).max())
-            rows.append((f"{attribute}: {value}", patients, mean_auroc(histograms), count_auroc_classes(histograms)))
-        return rows
-
-    def gain(self) -> Gain | None:
-        """Compute the release's gain in balanced accuracy over the own model, on the own model's classes.
-
-        No command serves a release that is restricted like this, so it is only a stored figure, and no verdict.
-
-        Returns:
-            The paired difference and the half-width of its 95% confidence interval; None without an own model.
-        """
-        if OWN_MODEL not in self.logits:
-            return None
-        restricted = self._restrict_to_trained()
-        patients = PatientIndex.from_labels(restricted.images.labels, self.patients)
-        softmax_size = self.classes.softmax_size
-
-        def is_correct(name: str) -> NDArray[np.bool_]:
-            probabilities = patients.mean(softmax(restricted.logits[name], softmax_size))
-            predictions, _ = most_probable(patients.labels, probabilities, softmax_size)
-            return np.asarray(predictions == patients.labels)
-
-        is_present = patients.reportable_classes(len(self.classes), 1)
-        if is_present.sum() < 2:  # a single class, or no finding with both positive and negative patients
-            return 0.0, 1.0  # no difference, with the widest possible margin
-        differences = is_correct(RELEASE).astype(float) - is_correct(OWN_MODEL)
-        included = is_present[patients.labels]
-        return paired_difference(differences[included], patients.labels[included], softmax_size)
 
     @property
     def subject(self) -> str:
@@ -504,10 +491,6 @@ class Comparison:
             for label, points in (self.points or {}).items()
         }
 
-    @property
-    def _restricted_release(self) -> str:
-        return f"{RELEASE}, restricted to your {self.class_nouns[1]}"
-
     def error_examples(self) -> list[ErrorExample]:
         """List the release's most confident errors. A case is represented by its most influential image."""
         samples, labels, predictions, confidences = self._errors()
@@ -540,7 +523,9 @@ class Comparison:
 
     def confusion_matrices(self) -> Iterator[tuple[Sequence[str], list[list[tuple[int, float]]]]]:
         """Yield the class names and cells of the release's confusion matrix; if multi-label, of each finding's."""
-        confusion = self._count(RELEASE, min_patients=0).confusion
+        labels = self._accepted.entries.labels
+        predictions, _ = most_probable(labels, self._accepted.scores(self.logits[RELEASE]), self.classes.softmax_size)
+        confusion = confusion_matrix(labels, predictions, len(self.classes))
         for start in range(0, len(self.classes), self.classes.softmax_size):
             group = slice(start, start + self.classes.softmax_size)
             yield [*self.classes][group], confusion_cells(confusion[group, group])
@@ -550,37 +535,24 @@ class Comparison:
         error_count = len(self._errors()[0])
         template = Path(__file__).with_name("comparison.html")
         page = render(
-            template, comparison=self, error_count=error_count, in_percent=format_with_margin, format_rate=format_rate
+            template, comparison=self, error_count=error_count, format_rate=format_rate, release=RELEASE, own=OWN_MODEL
         )
         with atomic_write(path, mode=0o600) as file:
             file.write(page.encode(errors="backslashreplace"))
 
     def _errors(self) -> tuple[NDArray[np.int64], NDArray[np.int64], NDArray[np.int64], NDArray[np.float64]]:
         """Return the sample index, label, prediction and confidence of each of the release's errors."""
-        samples, labels = known_labels(self._labels)
+        samples, labels = known_labels(self._accepted.labels)
         probabilities = softmax(self.logits[RELEASE], self.classes.softmax_size)
         predictions, confidences = most_probable(labels, probabilities[samples], self.classes.softmax_size)
         is_wrong = predictions != labels
         return samples[is_wrong], labels[is_wrong], predictions[is_wrong], confidences[is_wrong]
 
-    def _count(self, name: str, *, min_patients: int = 1) -> EvaluationResults:
-        """Compute a model's patient-level confusion matrix and score histograms. All omit the release's abstentions."""
-        logits = self.model_logits(name)
-        return evaluate_logits(self.images.labels, logits, self.patients, min_patients=min_patients, is_ood=self.is_ood)
-
-    def _patient_scores(self) -> Iterator[tuple[str, NDArray[np.bool_], NDArray[np.float64]]]:
-        """Yield per class or finding its name, which patients are positive, and the release's probabilities.
-
-        Patients whose label is unknown, or who get no prediction, are left out.
-        """
-        softmax_size = self.classes.softmax_size
-        patients = PatientIndex.from_labels(self._labels, self.patients)
-        probabilities = patients.mean(softmax(self.logits[RELEASE], softmax_size))
-        for index in range(len(self.classes))[self.classes.output_slice]:
-            # Keep the labels in this class's softmax group: all labels, or for a multi-label model those of this
-            # finding.
-            is_labelled = patients.labels // softmax_size == index // softmax_size
-            yield self.classes[index], patients.labels[is_labelled] == index, probabilities[is_labelled, index]
+    def _patient_scores(self, samples: Samples) -> Iterator[tuple[str, Mask, Array]]:
+        """Yield per class or finding its name, which labelled patients have it, and the release's probabilities."""
+        scores = samples.scores(self.logits[RELEASE])
+        for label, column, positives, negatives in samples.sides:
+            yield label, positives[positives | negatives], scores[positives | negatives, column]
 
     def model_logits(self, name: str) -> FloatArray:
         """Return a model's logits, for the own model with its untrained classes masked."""
@@ -588,12 +560,6 @@ class Comparison:
 
     def _mask_untrained(self, logits: FloatArray) -> FloatArray:
         return np.where(self._held_out.own_classes, logits, MASKED_LOGIT)
-
-    def _restrict_to_trained(self) -> Comparison:
-        """Restrict the labels, and the predictions of release and own model, to the own model's classes."""
-        labels = torch.from_numpy(keep_classes(self._labels, self._held_out.own_classes))
-        logits = {name: self._mask_untrained(self.logits[name]) for name in (RELEASE, OWN_MODEL)}
-        return replace(self, images=replace(self.images, labels=labels), logits=logits)
 
 
 def _count_with_verb(number: int) -> str:

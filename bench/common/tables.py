@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Mapping, Sequence
 
-from datavector_trials.simulation.report.tables import align_columns
+from datavector_trials.simulation.report.text_table import align_columns
 
 
 def print_table(heading: str, titles: Iterable[str], cells_by_row: Mapping[str, Sequence[str]]) -> None:

@@ -9,7 +9,6 @@ upload them. Each truth is the population's exact value for the same classes, an
 
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -18,12 +17,12 @@ from bench.common.cli import create_parser
 from bench.common.tables import print_table
 from bench.recorded import Recording
 from datavector.artifacts.safetensors_io import FloatArray
-from datavector.evaluation.bootstrap import AUROC_WITHIN, count_pairs
+from datavector.evaluation.bootstrap import AUROC_WITHIN, bootstrap, count_pairs
 from datavector.evaluation.patient_counts import MIN_CLASS_PATIENTS, evaluate_logits, softmax
 from datavector.evaluation.roc import stratified_auroc
+from datavector.evaluation.samples import Samples
 from datavector.evaluation.score_noise import ScoreNoise
 from datavector.release.pooled_results import stratify_scores
-from datavector_trials.simulation.report.within_hospitals import StratifiedSamples
 
 Outcome = tuple[str, Sequence[float], float]  # a figure's name, its estimate, and the truth
 
@@ -41,7 +40,8 @@ def main() -> None:
     errors = defaultdict(list)
     for seed in range(arguments.draws):
         indices = np.random.default_rng(seed).integers(size, size=size).tolist()
-        test = replace(population.subset(indices), patients=[*map(str, range(size))])
+        hospitals = [population.hospitals[index] for index in indices]
+        test = Samples(population.classes, population.labels[indices], [*map(str, range(size))], hospitals)
         pair = [models[seed % len(models)].logits, models[(seed + 1) % len(models)].logits]
         outcomes = [*simulated(population, test, indices, pair), released(population, test, indices, pair[0], seed)]
         for name, estimate, truth in outcomes:
@@ -54,17 +54,15 @@ def main() -> None:
     print_table(f"{arguments.draws} test sets", ("Coverage", "Bias, points", "Width / required width"), rows)
 
 
-def class_pairs(samples: StratifiedSamples, logits: FloatArray, label: int) -> np.ndarray:
+def class_pairs(samples: Samples, logits: FloatArray, label: int) -> np.ndarray:
     """Count a class's correctly ranked pairs and all its pairs, shape (2, hospitals)."""
     weights = np.array([samples.is_at(name) for name in samples.hospital_names], dtype=np.float64)
     return np.array(count_pairs(softmax(logits, logits.shape[1])[:, label], samples.labels == label, weights))
 
 
-def simulated(
-    population: StratifiedSamples, test: StratifiedSamples, indices: list[int], pair: Sequence[FloatArray]
-) -> Iterator[Outcome]:
-    first, second = (test.bootstrap(logits[indices]) for logits in pair)
-    labels = [ranked.column for ranked in test.ranked_classes]
+def simulated(population: Samples, test: Samples, indices: list[int], pair: Sequence[FloatArray]) -> Iterator[Outcome]:
+    first, second = (bootstrap(test, logits[indices], [AUROC_WITHIN]) for logits in pair)
+    labels = [column for label, column, *_ in test.sides if first[AUROC_WITHIN, label].is_defined]
     first_truth, second_truth = (
         float(np.mean([np.divide(*class_pairs(population, logits, label).sum(axis=1)) for label in labels]))
         for logits in pair
@@ -73,9 +71,7 @@ def simulated(
     yield "simulate, paired difference", (first - second).estimate(AUROC_WITHIN), first_truth - second_truth
 
 
-def released(
-    population: StratifiedSamples, test: StratifiedSamples, indices: list[int], logits: FloatArray, seed: int
-) -> Outcome:
+def released(population: Samples, test: Samples, indices: list[int], logits: FloatArray, seed: int) -> Outcome:
     uploads = [
         evaluate_logits(
             test.labels[mask], logits[indices][mask], min_patients=MIN_CLASS_PATIENTS, noise=ScoreNoise(seed)

@@ -26,10 +26,10 @@ from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.data import DecodedImages, ImageDataset, ManifestOptions
 from datavector.evaluation.patient_counts import MIN_CLASS_PATIENTS
+from datavector.evaluation.samples import Samples
 from datavector.personalisation.fitting import OwnModel, PersonalisedModel, fit_personalised_model
 from datavector.release.graph.ensemble import Ensemble, Output
 from datavector_trials.simulation.report.personalised import with_pooled_thresholds
-from datavector_trials.simulation.report.within_hospitals import StratifiedSamples
 
 FOREIGN_IMAGES = 100  # of each data set
 
@@ -73,7 +73,8 @@ def fit_models(simulation: Path) -> Iterator[Hospital]:
 def compare(hospitals: Sequence[Hospital], cache: Path) -> Comparison:
     """Run each own model on the test images of all hospitals."""
     tests = with_pooled_thresholds({hospital.name: hospital.model.test for hospital in hospitals})
-    samples = StratifiedSamples(
+    samples = Samples(
+        next(iter(tests.values())).classes,
         np.concatenate([test.labels for test in tests.values()]),
         [record.group or str(record.path) for hospital in hospitals for record in hospital.images.records],
         [hospital.name for hospital in hospitals for _ in hospital.images.records],

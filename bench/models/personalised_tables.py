@@ -12,9 +12,11 @@ import numpy as np
 
 from bench.common.tables import print_table
 from datavector.artifacts.safetensors_io import FloatArray
-from datavector.evaluation.bootstrap import AUROC_WITHIN, Bootstrap
+from datavector.evaluation.bootstrap import ACCURACY, AUROC_WITHIN, Bootstrap, bootstrap
 from datavector.evaluation.decisions import DecisionCounts, decide
+from datavector.evaluation.gain import format_difference
 from datavector.evaluation.patient_counts import softmax
+from datavector.evaluation.samples import Samples
 from datavector.personalisation.choice import Choice, HeldOut
 from datavector.personalisation.cross_validation import (
     POSITIVE_TO_INDETERMINATE,
@@ -24,12 +26,11 @@ from datavector.personalisation.cross_validation import (
     find_transitions,
     split_into_folds,
 )
-from datavector.personalisation.overview import Overview, predictions_of
+from datavector.personalisation.overview import Overview, Predictions, predictions_of
 from datavector.personalisation.thresholds import Origin
-from datavector_trials.simulation.report.cross_site import logits_at_home
+from datavector_trials.simulation.report.comparisons import logits_at_home
 from datavector_trials.simulation.report.personalised import pool_thresholds
-from datavector_trials.simulation.report.results import format_difference, format_estimate
-from datavector_trials.simulation.report.within_hospitals import StratifiedSamples
+from datavector_trials.simulation.report.results import format_estimate
 
 MODELS = ("Own", "Release", "Personalised")
 
@@ -44,7 +45,7 @@ class Comparison:
         tests: by hospital, the outputs on its part of the samples, in their order.
     """
 
-    samples: StratifiedSamples
+    samples: Samples
     release_logits: FloatArray
     own_logits: Mapping[str, FloatArray]
     tests: Mapping[str, HeldOut]
@@ -69,7 +70,10 @@ class Comparison:
         samples = self.samples
         at_home = logits_at_home(samples, self.own_logits), self.release_logits, self.personalised_at_home
         parts = {"At home": samples} | {f"  {name}": samples.at({name}) for name in samples.hospital_names}
-        areas = {title: [*map(part.bootstrap, at_home)] for title, part in parts.items() if part.ranked_classes}
+        areas = {
+            title: [bootstrap(part, logits, [AUROC_WITHIN]) for logits in at_home] for title, part in parts.items()
+        }
+        areas = {title: row for title, row in areas.items() if row[0][AUROC_WITHIN, ""].is_defined}
         areas["Elsewhere"] = [*map(Bootstrap.mean, zip(*map(self._score_elsewhere, self.tests), strict=True))]
         rows = {
             title: [format_estimate(area.estimate(AUROC_WITHIN)) for area in row]
@@ -83,14 +87,15 @@ class Comparison:
         own_logits = self.own_logits[hospital]
         personalised = Choice.fit(test).logits(replace(test, release_logits=self.release_logits, own_logits=own_logits))
         others = self.samples.at({*self.samples.hospital_names} - {hospital})
-        return [others.bootstrap(logits) for logits in (own_logits, self.release_logits, personalised)]
+        return [bootstrap(others, logits, [AUROC_WITHIN]) for logits in (own_logits, self.release_logits, personalised)]
 
     def print_errors(self) -> None:
         errors = {}
         for name, test in self.tests.items():
-            overview = Overview.of(test, predictions_of(test, CrossValidation.run(test)))
-            control = overview.test.row("", Choice.fit(_without_factors(test)).logits(test))
-            errors[name] = [overview.test.predictions, *(row.errors for row in (*overview.rows, control))]
+            control = Predictions(Choice.fit(_without_factors(test)).logits(test))
+            overview = Overview.of(test, predictions_of(test, CrossValidation.run(test)) | {"control": control})
+            counts = [overview.table.counts(model, ACCURACY) for model in overview.models]
+            errors[name] = [counts[0][1], *(total - correct for correct, total in counts)]
         errors["All"] = np.sum([*errors.values()], axis=0).tolist()
         rows = {name: [*map(str, row)] for name, row in errors.items()}
         print_table("Wrong top classes", ("Patients", *MODELS, "Without odds factors"), rows)

@@ -17,12 +17,12 @@ from bench.common.cli import create_parser
 from bench.common.simulation import open_simulation
 from bench.models.personalised_tables import Comparison
 from bench.recorded import Recording, add_logits, own_model_name
-from datavector.evaluation.bootstrap import AUROC_WITHIN
+from datavector.evaluation.bootstrap import AUROC_WITHIN, bootstrap
+from datavector.evaluation.gain import format_difference
 from datavector.labels import Classes
 from datavector.personalisation.choice import HeldOut, find_trained_classes
 from datavector_trials.simulation.experiment import merged_name
 from datavector_trials.simulation.report.personalised import with_pooled_thresholds
-from datavector_trials.simulation.report.results import format_difference
 
 FINAL_MODEL = merged_name(1)
 
@@ -38,7 +38,7 @@ def main() -> None:
     comparison = compare(recording, arguments.data)
     comparison.print_tables()
     if alone := score_on_all_patients(recording).get(ALONE):
-        gain = recording.test.bootstrap(comparison.personalised_at_home) - alone
+        gain = bootstrap(recording.test, comparison.personalised_at_home, [AUROC_WITHIN]) - alone
         print(f"\nPersonalised minus {ALONE!r}, at home: {format_difference(gain.estimate(AUROC_WITHIN))}")
 
 

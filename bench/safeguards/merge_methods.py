@@ -18,6 +18,7 @@ from bench.common.tables import print_table
 from bench.safeguards.merges import start_model, stored_vectors
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.vector import write_vector
+from datavector.evaluation.bootstrap import AUROC_WITHIN, bootstrap
 from datavector.merge import MergeInput, merge_vector_files, method_names
 from datavector_trials.simulation.federation import Federation
 
@@ -59,7 +60,8 @@ def score(federation: Federation, base: BaseModelFolder, vectors: Mapping[str, P
     merge_vector_files(base, inputs, name, parameters, merged)
     write_release_weights(base, merged, released)
     evaluator = federation.evaluator
-    aurocs = (evaluator.samples.auroc(evaluator.test_logits(weights)) for weights in (merged, released))
+    results = (bootstrap(evaluator.samples, evaluator.test_logits(weights)) for weights in (merged, released))
+    aurocs = (result.estimate(AUROC_WITHIN).value for result in results)
     return ", ".join(f"{100 * auroc:.1f}" for auroc in aurocs)
 
 

@@ -1,10 +1,6 @@
-"""Patient-level evaluation: confusion matrices, ROC curves and calibration, from results that can be summed.
+"""Patient-level evaluation: confusion matrices, ROC curves and calibration.
 
-There are three estimators of the AUROC and its interval, because their callers have different data:
-
-- `roc` serves releases and `datavector evaluate`. It needs only score histograms, which hospitals can share.
-- `paired` compares models within one hospital, on each patient's exact score (DeLong's test).
-- `bootstrap` serves simulations and benchmarks. It scores every image, and resamples patients.
-
-The first two average a patient's scores, so the third gives other figures where a patient has several images.
+`table.evaluate` computes every figure for which the exact scores are at hand: in a hospital's reports, in a simulation
+and in the demo. `gain` says which differences are clear. Only score histograms leave a hospital, so the figures of a
+release come from `roc`.
 """

@@ -1,241 +1,209 @@
-"""Accuracy, balanced accuracy and AUROC, with bootstrap confidence intervals over patients."""
+"""A model's metrics on a test set, with 95% intervals from resampling the patients.
+
+No resample shows the errors that a small class has not made yet: five correct of five are correct in every one. So each
+percentile interval is widened by an *unseen variance*. That is the binomial variance of an error-free sample of the
+same size, with two errors and two successes added to the proportion (Agresti and Coull; for differences, cf. Bonett and
+Price, 2012). It shrinks with the square of the size, so only small classes matter.
+`python -m bench.models.intervals` measures the coverage.
+"""
 
 import math
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
-from functools import reduce
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
 
 import numpy as np
-from numpy.typing import NDArray
+from numpy.typing import ArrayLike, NDArray
 
 from datavector.errors import UsageError
-from datavector.evaluation.roc import Estimate
-from datavector.labels import UNKNOWN, Labels
+from datavector.evaluation.roc import MIN_AUROC_PATIENTS, Estimate
+from datavector.evaluation.samples import RESAMPLES, Array, Mask, Samples, Sides, most_probable
+from datavector.labels import has_competing_classes
 
-METRICS = ("accuracy", "balanced_accuracy", "auroc")
-AUROC_WITHIN = "auroc_within"  # a further metric, if the test set names hospitals
-RESAMPLES = 1000
-RESAMPLES_AT_ONCE = 50  # bounds the memory for large test sets
+ACCURACY = "accuracy"
+BALANCED_ACCURACY = "balanced_accuracy"
+AUROC = "auroc"
+AUROC_WITHIN = "auroc_within"  # ranks only pairs of one hospital's patients; see `StratifiedScores`
+SENSITIVITY = "sensitivity"
+SPECIFICITY = "specificity"
+METRICS = (AUROC_WITHIN, ACCURACY, BALANCED_ACCURACY, AUROC)
+
 Z_95 = 1.96
-MIN_PATIENTS_FOR_PLAIN_INTERVAL = 5  # in a class. With 2, the plain interval of a difference in AUROC covers only 84%.
-# Shares of the unseen variance for the AUROC within hospitals, and for a difference of two. With 6 positives, they
-# raise the coverage from 85% and 91% to 94%. All of it would give over 99%.
-WITHIN_SHARE = 0.25
-WITHIN_PAIRED_SHARE = 0.1
-
-Array = NDArray[np.float64]
+# The multiples of the unseen variance that an AUROC gets, and a difference of two. Within hospitals, with 6 positives,
+# they raise the coverage from 85% and 91% to 94%. The plain AUROC gets more, because a hospital decides by it whether
+# to serve a model, and may have only 5 patients on each side.
+AUROC_WIDENING = {AUROC_WITHIN: (0.25, 0.1), AUROC: (2.5, 0.25)}
 
 
 @dataclass(frozen=True, eq=False)
-class Bootstrap:
-    """One model's metrics on a test set and on its resamples. Models of one test set share the resamples.
+class Resampled:
+    """One metric on a test set and on its resamples, which all models share.
 
     Attributes:
-        samples: shape (1 + RESAMPLES, metrics). Row 0 is the test set itself.
-        unseen_variance: shape (metrics,). It widens the percentile intervals; see `_unseen_variance`.
-        unseen_paired_variance: the same for a difference from another model.
-        lowest: the least possible value of a metric, or of a difference.
-        metrics: the names of the columns.
+        values: shape (1 + RESAMPLES,). The first is that of the test set itself; NaN if the metric is undefined.
+        variance, paired_variance: the unseen variance of the metric, and of its difference from another model's.
+        lowest: the least possible value.
+        samples: the denominator of a proportion.
+        classes: how many are in a mean over classes.
     """
 
-    samples: Array
-    unseen_variance: Array
-    unseen_paired_variance: Array
+    values: Array
+    variance: float
+    paired_variance: float
     lowest: float = 0.0
-    metrics: tuple[str, ...] = METRICS
+    samples: int | None = None
+    classes: int | None = None
+
+    @property
+    def is_defined(self) -> bool:
+        return not math.isnan(self.values[0])
+
+    @property
+    def estimate(self) -> Estimate:
+        value = float(self.values[0])
+        percentiles = np.percentile(self.values[1:], (2.5, 97.5))
+        below, above = np.sqrt((percentiles - value) ** 2 + Z_95**2 * self.variance).tolist()
+        return Estimate(value, max(value - below, self.lowest), min(value + above, 1.0))
+
+    def __sub__(self, other: Resampled) -> Resampled:
+        """The paired difference. Models that agree on a few patients may still disagree on others."""
+        variance = (self.paired_variance + other.paired_variance) / 2
+        return Resampled(self.values - other.values, variance, variance, -1.0, classes=self.classes)
+
+    @classmethod
+    def mean(cls, parts: Sequence[Resampled], *, are_classes: bool = False) -> Resampled:
+        """Average the defined parts. Unseen variances shrink only over classes, which have different patients."""
+        parts = [part for part in parts if part.is_defined]
+        if not parts:
+            return UNDEFINED
+        variances = np.mean([(part.variance, part.paired_variance) for part in parts], axis=0)
+        variance, paired_variance = (variances / (len(parts) if are_classes else 1)).tolist()
+        return cls(np.mean([part.values for part in parts], axis=0), variance, paired_variance, parts[0].lowest)
+
+
+UNDEFINED = Resampled(np.full(1 + RESAMPLES, np.nan), 0, 0)
+
+
+class Bootstrap(dict[tuple[str, str], Resampled]):
+    """A model's metrics, by name and class. The class "" stands for all."""
+
+    @property
+    def metrics(self) -> list[str]:
+        return [metric for metric, label in self if not label]
 
     def estimate(self, metric: str) -> Estimate:
+        """Return a metric of all classes; NaN if it is undefined."""
         if metric not in self.metrics:
             raise UsageError(f"there is no metric {metric!r}", remedy=f"give one of: {', '.join(self.metrics)}")
-        column = self.metrics.index(metric)
-        value = float(self.samples[0, column])
-        if math.isnan(value):
-            return Estimate(value, value, value)
-        percentiles = np.percentile(self.samples[1:, column], (2.5, 97.5))
-        below, above = np.sqrt((percentiles - value) ** 2 + Z_95**2 * self.unseen_variance[column])
-        return Estimate(value, max(value - float(below), self.lowest), min(value + float(above), 1.0))
-
-    def estimates(self) -> dict[str, Estimate]:
-        return {metric: self.estimate(metric) for metric in self.metrics}
+        return self[metric, ""].estimate
 
     def __sub__(self, other: Bootstrap) -> Bootstrap:
-        """The paired differences. Models that agree on a few patients may still disagree on others."""
-        variance = (self.unseen_paired_variance + other.unseen_paired_variance) / 2
-        return Bootstrap(self.samples - other.samples, variance, variance, lowest=-1.0, metrics=self.metrics)
-
-    def join(self, other: Bootstrap) -> Bootstrap:
-        """Append further metrics of the same model."""
-        return Bootstrap(
-            np.hstack([self.samples, other.samples]),
-            np.hstack([self.unseen_variance, other.unseen_variance]),
-            np.hstack([self.unseen_paired_variance, other.unseen_paired_variance]),
-            metrics=self.metrics + other.metrics,
-        )
+        return Bootstrap({key: part - other[key] for key, part in self.items() if key in other})
 
     @classmethod
     def mean(cls, parts: Sequence[Bootstrap]) -> Bootstrap:
-        """Average results of the same resamples. They share patients, so the added variances do not shrink."""
-        return cls(
-            np.mean([part.samples for part in parts], axis=0),
-            np.mean([part.unseen_variance for part in parts], axis=0),
-            np.mean([part.unseen_paired_variance for part in parts], axis=0),
-            parts[0].lowest,
-            parts[0].metrics,
-        )
-
-    @classmethod
-    def from_scores(cls, metric: str, scores: Array, patient_counts: Array) -> Bootstrap:
-        """Average the scores of classes into one metric.
-
-        Args:
-            scores: shape (tasks, classes, 1 + RESAMPLES), with NaN where undefined.
-            patient_counts: behind each score, shape (tasks, classes).
-        """
-        # A resample that has lost a class takes its score on the test set, so that all are means of the same classes.
-        scores = np.where(np.isnan(scores), scores[..., :1], scores)
-        variance, paired_variance = _unseen_variance(metric, scores[..., 0], patient_counts)
-        return cls(_mean_score(scores)[:, None], np.array([variance]), np.array([paired_variance]), metrics=(metric,))
+        """Average results of the same resamples."""
+        return cls({key: Resampled.mean([part[key] for part in parts]) for key in parts[0]})
 
 
-def bootstrap(
-    logits: NDArray[np.floating], labels: Labels, patients: Sequence[str], *, min_patients: int = 1
-) -> Bootstrap:
-    """Compute METRICS, and resample them by patient, because the images of one patient are not independent.
+def bootstrap(samples: Samples, logits: ArrayLike, metrics: Collection[str] = METRICS) -> Bootstrap:
+    """Compute metrics from logits of shape (samples, classes).
 
-    Args:
-        min_patients: balanced accuracy and AUROC leave out classes with fewer positive or negative patients.
+    The most probable class is the prediction. Balanced accuracy is the mean recall of the classes that occur, if two
+    do. An AUROC is one-vs-rest, and needs MIN_AUROC_PATIENTS on each side; its mean is over the classes that have one.
+    AUROC_WITHIN is left out unless the samples name hospitals.
     """
-    blocks = [_scores(logits, labels, weights) for weights in resample_patients(patients)]
-    accuracies, recalls, areas = (np.concatenate(scores, axis=-1) for scores in zip(*blocks, strict=True))
-    patient_counts = _count_patients(labels, patients, logits.shape[1])
-    is_small = patient_counts[-1] < min_patients
-    areas[is_small] = np.nan
-    recalls[is_small | ((~is_small).sum(axis=1, keepdims=True) < 2)] = np.nan
-    return reduce(
-        Bootstrap.join, map(Bootstrap.from_scores, METRICS, (accuracies, recalls, areas), patient_counts, strict=True)
+    scores = samples.scores(logits)
+    return Bootstrap(
+        {
+            (metric, label): resampled
+            for metric in metrics
+            if metric != AUROC_WITHIN or samples.hospital_names
+            for label, resampled in (_aurocs if metric in AUROC_WIDENING else _proportions)(samples, scores, metric)
+        }
     )
 
 
-def _count_patients(labels: Labels, patients: Sequence[str], num_logits: int) -> tuple[Array, Array, Array]:
-    """Count the patients behind each of `_scores`, in the same shapes but without the last axis."""
-    _, patient_of_image = np.unique(patients, return_inverse=True)
+def _proportions(samples: Samples, scores: Array, metric: str) -> Iterator[tuple[str, Resampled]]:
+    classes, labels = samples.classes, samples.entries.labels
+    predictions, _ = most_probable(labels, scores, classes.softmax_size)
+    is_correct = predictions == labels
+    if metric == ACCURACY:
+        yield "", _average(samples, is_correct, (samples.is_shared | (not classes.is_multilabel))[labels])
+    elif metric == BALANCED_ACCURACY:
+        is_scored = np.isin(range(len(classes)), labels) & samples.is_shared
+        is_scored &= has_competing_classes(is_scored, classes.softmax_size)
+        recalls = [_average(samples, is_correct, labels == column) for column in np.flatnonzero(is_scored)]
+        yield "", replace(Resampled.mean(recalls, are_classes=True), classes=int(is_scored[classes.output_slice].sum()))
+    else:
+        for label, column, positives, negatives in samples.sides:
+            side = positives if metric == SENSITIVITY else negatives
+            yield label, _average(samples, (predictions == column) == positives, side)
 
-    def count(is_selected: NDArray[np.bool_]) -> float:
-        return float(len(np.unique(patient_of_image[is_selected])))
 
-    tasks = labels.reshape(len(labels), -1).T
-    classes = range(num_logits // len(tasks))
-    labelled = np.array([[count(task != UNKNOWN)] for task in tasks])
-    positives = np.array([[count(task == label) for label in classes] for task in tasks])
-    negatives = np.array([[count((task != label) & (task != UNKNOWN)) for label in classes] for task in tasks])
-    return labelled, positives, np.minimum(positives, negatives)
+def _average(samples: Samples, values: Array | Mask, entries: Mask) -> Resampled:
+    """Resample the mean of some entries' values, which are from 0 to 1."""
+    count = int(entries.sum())
+    means = samples.resample(lambda weights: ratio(weights @ values[entries], weights.sum(axis=1)), entries)
+    return Resampled(_fill_gaps(means), _unseen_variance(count), _unseen_variance(count), samples=count)
 
 
-def _unseen_variance(metric: str, scores: Array, patient_counts: Array) -> tuple[float, float]:
-    """The variance of `_mean_score` that no resample can show: five correct of five are correct in every resample.
-
-    Each score gets the binomial variance of an error-free sample of its size, with two errors and two successes added
-    to the proportion (Agresti and Coull). This shrinks with the square of the size, so only small classes matter.
-    An AUROC gets a third of that at chance level, as ranks vary less, and less towards 1 (Hanley and McNeil, 1982).
-
-    Args:
-        scores, patient_counts: shape (tasks, classes). Undefined scores are NaN.
-    Returns:
-        The variance for one model, and for a difference (cf. Bonett and Price, 2012).
-    """
-    proportions = 2 / (patient_counts + 4)
-    variances = proportions * (1 - proportions) / np.maximum(patient_counts, 1)
-    is_scored = ~np.isnan(scores)
-    widens_difference = is_scored
-    if metric in ("auroc", AUROC_WITHIN):
-        areas = (patient_counts * scores + 2) / (patient_counts + 4)
-        variances *= 4 * areas * (1 - areas) / 3
-        widens_difference = is_scored & (patient_counts < MIN_PATIENTS_FOR_PLAIN_INTERVAL)
-    variances /= max(int(is_scored.sum()), 1) ** 2
-    variance = float(variances[is_scored].sum())
+def _aurocs(samples: Samples, scores: Array, metric: str) -> Iterator[tuple[str, Resampled]]:
+    strata = [np.ones(len(scores), dtype=np.bool_)]
     if metric == AUROC_WITHIN:
-        return WITHIN_SHARE * variance, WITHIN_PAIRED_SHARE * variance
-    return variance, float(variances[widens_difference].sum())
+        strata = [samples.for_entries(samples.is_at(name)) for name in samples.hospital_names]
+    shared = []
+    for sides in samples.sides:
+        area = _auroc(samples, scores[:, sides.column], sides, strata, metric)
+        yield sides.label, area
+        if area.is_defined and samples.is_shared[sides.column]:
+            shared.append(area)
+    # With two classes, both have the same AUROC, which counts once.
+    mean = Resampled.mean(shared[-1:] if len(samples.classes) == 2 else shared, are_classes=True)
+    yield "", replace(mean, classes=len(shared))
 
 
-def resample_patients(patients: Sequence[str]) -> Iterator[Array]:
-    """Yield how often each image is in each resample, shape (resamples, images); first the test set itself."""
-    names, patient_of_image = np.unique(patients, return_inverse=True)
-    random = np.random.default_rng(0)
-    yield np.ones((1, len(patients)))
-    for _ in range(RESAMPLES // RESAMPLES_AT_ONCE):
-        draws = random.multinomial(len(names), np.full(len(names), 1 / len(names)), RESAMPLES_AT_ONCE)
-        yield draws[:, patient_of_image].astype(np.float64)
+def _auroc(samples: Samples, scores: Array, sides: Sides, strata: Sequence[Mask], metric: str) -> Resampled:
+    """Resample a class's AUROC, ranking only pairs of entries that are in one stratum."""
+    _, _, positives, negatives = sides
+    strata = [mask & (positives | negatives) for mask in strata if positives[mask].any() and negatives[mask].any()]
+    patients = min(samples.count_patients(side & np.any(strata, axis=0)) for side in (positives, negatives))
+    if patients < MIN_AUROC_PATIENTS:
+        return UNDEFINED
+    pairs = [samples.resample(partial(count_pairs, scores[mask], positives[mask]), mask) for mask in strata]
+    areas = _fill_gaps(ratio(*np.sum(pairs, axis=0)))
+    # Ranks vary less than a proportion: a third as much at chance, and less towards 1 (Hanley and McNeil, 1982).
+    smoothed = (patients * areas[0] + 2) / (patients + 4)
+    variance = _unseen_variance(patients) * 4 * smoothed * (1 - smoothed) / 3
+    factor, paired_factor = AUROC_WIDENING[metric]
+    return Resampled(areas, factor * variance, paired_factor * variance)
 
 
-def metrics(logits: NDArray[np.floating], labels: Labels, weights: Array | None = None) -> Array:
-    """Compute METRICS for each weighting of the images: shape (weightings, metrics).
-
-    Balanced accuracy is the mean recall, and AUROC the mean one-vs-rest area, of the classes that occur. Both are NaN
-    unless two classes occur. The metrics of a multi-label model are means over the findings that have positive and
-    negative images, each on the images whose label is known.
-
-    Args:
-        logits: shape (images, classes).
-        labels: shape (images,), or (images, findings) for a multi-label model.
-        weights: shape (weightings, images); by default every image counts once.
-    """
-    weights = np.ones((1, len(labels))) if weights is None else weights
-    return np.column_stack([_mean_score(scores) for scores in _scores(logits, labels, weights)])
+def _unseen_variance(patients: int) -> float:
+    proportion = 2 / (patients + 4)
+    return proportion * (1 - proportion) / max(patients, 1)
 
 
-def _scores(logits: NDArray[np.floating], labels: Labels, weights: Array) -> list[Array]:
-    """Compute the scores whose means are METRICS, each of shape (tasks, scores, weightings), with NaN where undefined.
-
-    A task is a finding, or all classes of a single-label model. It has one accuracy, and a recall and an AUROC for each
-    class. With two classes, both have the same AUROC, which counts once.
-    """
-    tasks = labels.reshape(len(labels), -1)
-    grouped = logits.astype(np.float64).reshape(*tasks.shape, -1)
-    by_task = []
-    for task, task_labels in enumerate(tasks.T):
-        is_known = task_labels != UNKNOWN
-        accuracy, recalls, areas = _single_label_scores(grouped[:, task], task_labels, weights * is_known)
-        if len(np.unique(task_labels[is_known])) < 2:
-            recalls.fill(np.nan)
-            if labels.ndim > 1:
-                accuracy.fill(np.nan)
-        by_task.append((accuracy, recalls, areas))
-    return [np.stack(scores) for scores in zip(*by_task, strict=True)]
+def _fill_gaps(values: Array) -> Array:
+    """Give a resample that has lost a class the test set's value, so that all are means of the same classes."""
+    return np.where(np.isnan(values), values[0], values)
 
 
-def _single_label_scores(logits: Array, labels: Labels, weights: Array) -> tuple[Array, Array, Array]:
-    is_correct = logits.argmax(axis=1) == labels
-    log_probabilities = logits - np.logaddexp.reduce(logits, axis=1, keepdims=True)
-    classes = range(logits.shape[1])
-    accuracy = ratio(weights @ is_correct, weights.sum(axis=1))
-    recalls = [ratio(weights @ (is_correct & (labels == label)), weights @ (labels == label)) for label in classes]
-    areas = np.array([auroc(log_probabilities[:, label], labels == label, weights) for label in classes])
-    if len(classes) == 2:
-        areas[0] = np.nan
-    return accuracy[None], np.array(recalls), areas
-
-
-def auroc(scores: NDArray[np.floating], is_positive: NDArray[np.bool_], weights: Array | None = None) -> Array:
+def auroc(scores: NDArray[np.floating], is_positive: Mask, weights: Array | None = None) -> Array:
     """The probability that a positive scores above a negative, ties counting half, for each weighting of the images."""
     return ratio(*count_pairs(scores, is_positive, np.ones((1, len(scores))) if weights is None else weights))
 
 
-def count_pairs(scores: NDArray[np.floating], is_positive: NDArray[np.bool_], weights: Array) -> tuple[Array, Array]:
+def count_pairs(scores: NDArray[np.floating], is_positive: Mask, weights: Array) -> tuple[Array, Array]:
     """Count the correctly ranked pairs of a positive and a negative, and all such pairs, for each weighting."""
-    order = np.argsort(scores, kind="stable")
-    _, tie_starts = np.unique(scores[order], return_index=True)
-    positives = np.add.reduceat((weights * is_positive)[:, order], tie_starts, axis=1)
-    negatives = np.add.reduceat((weights * ~is_positive)[:, order], tie_starts, axis=1)
-    negatives_below = negatives.cumsum(axis=1) - negatives / 2
-    return (positives * negatives_below).sum(axis=1), positives.sum(axis=1) * negatives.sum(axis=1)
+    negatives = np.flatnonzero(~is_positive)[np.argsort(scores[~is_positive])]
+    cumulative = np.cumulative_sum(weights[:, negatives], axis=1, include_initial=True)
+    below = cumulative[:, scores[negatives].searchsorted(scores[is_positive], "left")]
+    up_to = cumulative[:, scores[negatives].searchsorted(scores[is_positive], "right")]
+    positives = weights[:, is_positive]
+    return (positives * (below + up_to)).sum(axis=1) / 2, positives.sum(axis=1) * cumulative[:, -1]
 
 
 def ratio(numerator: Array, denominator: Array) -> Array:
     """Divide, with NaN where the denominator is 0."""
     return np.asarray(np.divide(numerator, denominator, out=np.full(numerator.shape, np.nan), where=denominator > 0))
-
-
-def _mean_score(scores: Array) -> Array:
-    """Average the defined scores of all tasks: from shape (tasks, scores, weightings) to (weightings,)."""
-    return ratio(np.nansum(scores, axis=(0, 1)), (~np.isnan(scores)).sum(axis=(0, 1), dtype=np.float64))

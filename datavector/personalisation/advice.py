@@ -7,13 +7,12 @@ revocation or a rejection stops a server. The rest is advice.
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from datavector.evaluation.paired import PairedGain
+from datavector.evaluation.gain import CHANCE, Gain, Outcome, beats_chance
 from datavector.evaluation.patient_counts import count_patients
 from datavector.evaluation.roc import MIN_AUROC_PATIENTS
 from datavector.personalisation.overview import OWN_MODEL, PERSONALISED, RELEASE, Overview
 from datavector.utils.console import format_count
 
-CHANCE = 0.5
 PROMISING_AUROC = 0.6  # nearer to chance, an estimate of the missing patients would be mostly noise
 MIN_ABSTAINED_PATIENTS = 5  # fewer abstentions in a class are no evidence against a model
 NEGLIGIBLE_DIFFERENCE = 0.02  # if the intervals end within this, two models are level, and more patients would not help
@@ -67,58 +66,67 @@ def advise(overview: Overview, *, critical: str = "", is_independent: bool = Tru
 
 def _choose_model(overview: Overview, faults: Mapping[str, str]) -> tuple[str, str]:
     """Return the name of the model to serve, or "" for none, and the advice. `faults` has "" for an acceptable one."""
-    if not overview.aurocs or all(faults.values()):
-        reasons = [] if overview.aurocs else ["the test patients are too few"]
+    has_aurocs = all(map(overview.auroc, faults))
+    if not has_aurocs or all(faults.values()):
+        reasons = [] if has_aurocs else ["the test patients are too few"]
         reasons += [f"{name} {faults[name]}" for name in ([RELEASE] if overview.is_preview else faults) if faults[name]]
         return "", f"Do not serve yet, as {', and '.join(reasons)}"
     if PERSONALISED not in faults:
         return RELEASE, f"Serve {RELEASE}, as no personalised model can be judged on these patients"
     if faults[PERSONALISED]:
         return RELEASE, f"Serve {RELEASE}, as {PERSONALISED} {faults[PERSONALISED]}"
-    if faults.get(RELEASE) == "" and overview.gains[PERSONALISED, RELEASE].is_clearly_worse:
+    if faults.get(RELEASE) == "" and overview.gain(PERSONALISED, RELEASE).outcome is Outcome.WORSE:
         return RELEASE, f"Serve {RELEASE}, as {PERSONALISED} is clearly worse"
     return PERSONALISED, f"Serve {PERSONALISED}"
 
 
 def _faults(overview: Overview, model: str, critical: str) -> Iterator[str]:
     """Yield what rules a model out."""
-    if overview.aurocs and overview.aurocs[model].low <= CHANCE:
+    auroc = overview.auroc(model)
+    if auroc and not beats_chance(auroc):
         yield "is not clearly better than chance"
-    elif overview.aurocs and critical in _find_unproven(overview, model):
-        is_ranked = critical in overview.class_aurocs[model]
-        fault = "is not clearly better than chance" if is_ranked else "has too few test patients"
+    elif auroc and critical in _find_unproven(overview, model):
+        fault = "is not clearly better than chance" if overview.auroc(model, critical) else "has too few test patients"
         yield f"{fault} for the critical class {critical}"
     if (is_ood := overview.models[model].abstained) is not None:
-        for label, (abstained, patients) in overview.test.abstained_positives(is_ood).items():
+        # A patient counts as the fraction of their samples that are refused.
+        shares = overview.test.entries.mean(is_ood[:, None].astype(float))
+        for label, _, positives, _ in overview.test.sides:
+            abstained, patients = shares[positives].sum(), positives.sum()
             if abstained > patients / 2 and abstained >= MIN_ABSTAINED_PATIENTS:
                 yield f"refuses {abstained:.0f} of {patients} patients with {label}"
 
 
 def _find_unproven(overview: Overview, model: str) -> list[str]:
     """Return the classes or findings without evidence: they have no AUROC, or its interval reaches chance."""
-    proven = {label for label, auroc in overview.class_aurocs[model].items() if auroc.low > CHANCE}
-    return [label for label in overview.test.classes.output_names if label not in proven]
+    aurocs = {label: overview.auroc(model, label) for label in overview.test.classes.output_names}
+    return [label for label, auroc in aurocs.items() if not (auroc and beats_chance(auroc))]
 
 
 def _explain_unproven(overview: Overview, model: str, labels: Sequence[str]) -> Iterator[str]:
-    aurocs = overview.class_aurocs[model]
-    if at_chance := [label for label in labels if label in aurocs]:
+    if at_chance := [label for label in labels if overview.auroc(model, label)]:
         yield f"{model.capitalize()} is not clearly better than chance for {', '.join(at_chance)}."
-    if unranked := [label for label in labels if label not in aurocs]:
+    if unranked := [label for label in labels if label not in at_chance]:
         yield f"The test patients are too few to judge {', '.join(unranked)}."
 
 
 def _describe_shortage(overview: Overview) -> Iterator[str]:
     """Say how many patients are missing, if more of them may give the evidence."""
-    best = max((auroc for name, auroc in overview.aurocs.items() if name != OWN_MODEL), default=None)
+    test = overview.test
+    best = max(filter(None, map(overview.auroc, overview.models.keys() - {OWN_MODEL})), default=None)
     if best is None:
-        label, (positives, negatives) = min(overview.test.missing_patients().items(), key=lambda item: sum(item[1]))
+        missing_by_label = {
+            label: [max(MIN_AUROC_PATIENTS - test.count_patients(side), 0) for side in sides]
+            for label, column, *sides in test.sides
+            if test.is_shared[column]
+        }
+        label, (positives, negatives) = min(missing_by_label.items(), key=lambda item: sum(item[1]))
         yield f"An AUROC needs {MIN_AUROC_PATIENTS} patients with a class and {MIN_AUROC_PATIENTS} without it."
         yield f"Missing for {label}: {positives} with it, and {negatives} without it. {OTHER_IMAGES}"
-    elif best.low <= CHANCE and best.value >= PROMISING_AUROC:
+    elif not beats_chance(best) and best.value >= PROMISING_AUROC:
         # An interval's width falls with the square root of the number of patients.
         growth = ((best.value - best.low) / (best.value - CHANCE)) ** 2 - 1
-        missing = int(growth * count_patients(overview.test.labels, overview.test.patients)) + 1
+        missing = int(growth * count_patients(test.labels, test.patients)) + 1
         yield f"At this AUROC, the evidence would need about {format_count(missing, 'more patient')}. {OTHER_IMAGES}"
 
 
@@ -143,15 +151,15 @@ def _caveats(overview: Overview, model: str) -> Iterator[str]:
         if abstained is not None and abstained.mean() > 0.5:
             yield f"it refuses most of these {overview.test.classes.unit}s"
 
-    gain = overview.gains.get((model, OWN_MODEL))
-    if gain and gain.is_clearly_worse:
-        yield f"it clearly loses to {OWN_MODEL} in {' and '.join(gain.clear_losses)}"
-    elif gain and _is_inconclusive(gain):
+    gain = overview.gain(model, OWN_MODEL)
+    if losses := [metric for metric, difference in gain.by_metric.items() if Outcome.of(difference) is Outcome.WORSE]:
+        yield f"it clearly loses to {OWN_MODEL} in {' and '.join(losses)}"
+    elif OWN_MODEL in overview.models and _is_inconclusive(gain):
         yield f"the test patients are too few to tell whether it beats {OWN_MODEL}"
     if RELEASE not in overview.models:
         yield "it is not compared with its release, which is not in the agent's state folder"
 
 
-def _is_inconclusive(gain: PairedGain) -> bool:
+def _is_inconclusive(gain: Gain) -> bool:
     is_level = all(metric and max(-metric.low, metric.high) <= NEGLIGIBLE_DIFFERENCE for metric in gain)
-    return not (gain.is_clearly_better or is_level)
+    return gain.outcome is Outcome.UNCLEAR and not is_level

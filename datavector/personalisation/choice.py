@@ -10,10 +10,13 @@ import numpy as np
 from numpy.typing import NDArray
 
 from datavector.artifacts.safetensors_io import FloatArray
+from datavector.evaluation.bootstrap import ACCURACY, AUROC
 from datavector.evaluation.contradictions import describe_contradiction, find_contradicted_classes
-from datavector.evaluation.paired import PairedTest
+from datavector.evaluation.gain import Gain, Outcome
 from datavector.evaluation.patient_counts import PatientIndex, count_patients, evaluate_logits, mask_ood_labels, softmax
 from datavector.evaluation.roc import MIN_PATIENTS, score_histograms
+from datavector.evaluation.samples import Samples
+from datavector.evaluation.table import evaluate
 from datavector.labels import MIN_TRAINING_IMAGES, UNKNOWN, Classes, Labels, has_competing_classes
 from datavector.personalisation.thresholds import Threshold, choose_thresholds, keep_thresholds, scale_thresholds
 from datavector.release.personalised import log_factors
@@ -183,8 +186,10 @@ def choose_scores(test: HeldOut) -> ScoreSource:
         return ScoreSource.CASE_LEVEL
     if test.own_logits is None:
         return ScoreSource.TOO_LARGE
-    paired = PairedTest(test.classes, test.labels, test.patients, test.is_averaged)
-    is_worse = paired.gain(mean_logits(test), test.release_logits).is_clearly_worse
+    samples = Samples(test.classes, test.labels, test.patients, shared=test.is_averaged)
+    logits = {"mean": mean_logits(test), "release": test.release_logits}
+    table = evaluate(samples, logits, [("mean", "release")], (ACCURACY, AUROC))
+    is_worse = Gain.read(table, "mean", "release").outcome is Outcome.WORSE
     return ScoreSource.MEAN_IS_WORSE if is_worse else ScoreSource.MEAN
 
 

@@ -9,8 +9,8 @@ import numpy as np
 
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.evaluation.decisions import ClassDecisions, DecisionCounts, decide
-from datavector.evaluation.paired import number_patients
 from datavector.evaluation.patient_counts import PatientIndex, softmax
+from datavector.evaluation.samples import number_patients
 from datavector.personalisation.choice import Choice, HeldOut, Mask
 
 FOLDS = 10

@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.data import DecodedImages
-from datavector.evaluation.paired import number_patients
+from datavector.evaluation.samples import number_patients
 from datavector.head.case_pooling import flag_ood_cases, pool_logits
 from datavector.personalisation.choice import Choice, HeldOut, Mask, find_trained_classes
 from datavector.personalisation.detector import DetectorSource, choose_images, cross_fitted_distances, local_options

@@ -5,7 +5,7 @@ The agent's `evaluation.html`, `datavector evaluate` and a personalised model's 
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import cached_property
 from itertools import combinations, compress
 from typing import NamedTuple
@@ -13,8 +13,11 @@ from typing import NamedTuple
 import numpy as np
 
 from datavector.artifacts.safetensors_io import FloatArray
-from datavector.evaluation.paired import ModelRow, PairedGain, PairedTest
+from datavector.evaluation.bootstrap import ACCURACY, AUROC
+from datavector.evaluation.gain import Gain
 from datavector.evaluation.roc import Estimate, format_percent_interval
+from datavector.evaluation.samples import Samples
+from datavector.evaluation.table import Table, evaluate
 from datavector.personalisation.choice import MASKED_LOGIT, HeldOut, Mask
 from datavector.personalisation.cross_validation import CrossValidation
 from datavector.utils.console import format_list
@@ -23,6 +26,7 @@ from datavector.utils.console import format_list
 OWN_MODEL = "your own model"
 RELEASE = "the release"
 PERSONALISED = "the personalised model"
+BASE = "the base model"
 
 
 class Predictions(NamedTuple):
@@ -50,7 +54,7 @@ class Overview:
     """
 
     held_out: HeldOut
-    test: PairedTest
+    test: Samples
     models: Mapping[str, Predictions]
     is_preview: bool = False
 
@@ -62,46 +66,34 @@ class Overview:
         if test.own_logits is not None:
             is_shared = test.own_classes
             models = {OWN_MODEL: Predictions(np.where(is_shared, test.own_logits, MASKED_LOGIT)), **models}
-        return cls(test, PairedTest(test.classes, test.labels, test.patients, is_shared), models, is_preview)
+        return cls(test, Samples(test.classes, test.labels, test.patients, shared=is_shared), models, is_preview)
 
     @cached_property
-    def rows(self) -> list[ModelRow]:
-        return [self.test.row(name, model.logits) for name, model in self.models.items()]
+    def table(self) -> Table:
+        """The models' figures, and each model minus each one above it. A class that the own model lacks has its own."""
+        logits = {name: model.logits for name, model in self.models.items()}
+        pairs = [(name, baseline) for baseline, name in combinations(self.models, 2)]
+        return evaluate(self.test, logits, pairs, (ACCURACY, AUROC))
+
+    def auroc(self, model: str, label: str = "") -> Estimate | None:
+        """Return a model's mean AUROC, or that of a class; None if the patients are too few."""
+        return self.table.estimate(model, AUROC, label=label)
+
+    def gain(self, model: str, baseline: str) -> Gain:
+        return Gain.read(self.table, model, baseline)
 
     @property
-    def aurocs(self) -> dict[str, Estimate]:
-        """By model; empty if the patients are too few."""
-        return {row.model: row.auroc for row in self.rows if row.auroc}
-
-    @cached_property
-    def class_aurocs(self) -> dict[str, dict[str, Estimate]]:
-        """By model that can be served, and by class or finding with enough patients, even if the own model lacks it."""
-        test = replace(self.test, is_shared=np.ones_like(self.test.is_shared))
-        return {name: test.class_aurocs(model.logits) for name, model in self.models.items() if name != OWN_MODEL}
-
-    @cached_property
-    def gains(self) -> dict[tuple[str, str], PairedGain]:
-        """Each model minus each one above it, by their names."""
-        return {
-            (name, baseline): self.test.gain(self.models[name].logits, self.models[baseline].logits)
-            for baseline, name in combinations(self.models, 2)
-        }
-
-    @property
-    def header(self) -> list[str]:
-        abstentions = f"refused, of {len(self.test.labels)} {self.test.classes.unit}s"
-        return ["model", f"errors, of {self.test.predictions}", "mean AUROC", abstentions]
-
-    @property
-    def cells(self) -> list[list[str]]:
+    def lines(self) -> list[list[str]]:
+        """The table for readers, with its header."""
         lines = []
-        for name, errors, auroc in self.rows:
-            abstained = self.models[name].abstained
+        for name, (_, abstained) in self.models.items():
+            correct, predictions = self.table.counts(name, ACCURACY)
             abstentions = "no detector" if abstained is None else str(abstained.sum())
             if self.is_preview and name == PERSONALISED:
                 abstentions = "not known yet"
-            lines.append([name, str(errors), format_percent_interval(auroc, decimals=1), abstentions])
-        return lines
+            lines.append([name, str(predictions - correct), format_percent_interval(self.auroc(name), 1), abstentions])
+        refused = f"refused, of {len(self.test.labels)} {self.test.classes.unit}s"
+        return [["model", f"errors, of {predictions}", "mean AUROC", refused], *lines]
 
     @property
     def legend(self) -> str:
@@ -117,4 +109,5 @@ class Overview:
 
     @property
     def differences(self) -> list[str]:
-        return [f"{name.capitalize()} minus {baseline}: {gain}." for (name, baseline), gain in self.gains.items()]
+        pairs = combinations(self.models, 2)
+        return [f"{name.capitalize()} minus {baseline}: {self.gain(name, baseline)}." for baseline, name in pairs]

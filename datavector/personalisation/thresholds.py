@@ -6,8 +6,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from datavector.evaluation.paired import Scores
 from datavector.evaluation.roc import ScoreHistograms, operating_points
+from datavector.evaluation.samples import Array
 
 NAMES = ("sensitivity95", "specificity90", "specificity98")  # in ascending order
 
@@ -41,7 +41,7 @@ def scale_thresholds(release: Mapping[str, float], factor: float) -> dict[str, T
 
 
 def choose_thresholds(
-    histograms: ScoreHistograms, scores: Scores, release_scores: Scores, release: Mapping[str, float]
+    histograms: ScoreHistograms, scores: Array, release_scores: Array, release: Mapping[str, float]
 ) -> dict[str, Threshold]:
     """Choose thresholds on the test split by the aggregator's rule, or else carry the release's over to the new scores.
 
@@ -71,6 +71,6 @@ def choose_thresholds(
     return chosen
 
 
-def match_share(threshold: float, old: Scores, new: Scores) -> float:
+def match_share(threshold: float, old: Array, new: Array) -> float:
     """Return the threshold that as many `new` scores reach as `old` ones reach `threshold`: a quantile mapping."""
     return float(np.interp(threshold, [0, *np.sort(old), 1], [0, *np.sort(new), 1]))

@@ -5,21 +5,25 @@ import tempfile
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from contextlib import redirect_stdout
+from dataclasses import replace
 from pathlib import Path
 
 from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModelFolder
+from datavector.evaluation.gain import Gain
 from datavector.utils.fs import write_json
 from datavector.utils.paths import is_file
 from datavector_trials.demo.options import DemoOptions
 from datavector_trials.demo.sources import DemoImages
 from datavector_trials.demo.steps import Step
-from datavector_trials.simulation.experiment import BASE, Experiment, alone_name
+from datavector_trials.simulation.experiment import BASE, FED3R, Experiment
 from datavector_trials.simulation.inputs.partition import Partition
 from datavector_trials.simulation.inputs.workspace import load_federation
 from datavector_trials.simulation.options import PolicyOptions, RowKind, load_agent_settings
 from datavector_trials.simulation.report.chart import draw_chart
-from datavector_trials.simulation.report.results import Row, SimulationResult, format_difference
+from datavector_trials.simulation.report.comparisons import ModelLogits, compare
+from datavector_trials.simulation.report.results import BEST_HOSPITAL, SimulationResult, alone_name
 
+BASELINES = {BEST_HOSPITAL: "the best hospital's own model", FED3R: "a linear probe on all hospitals' images"}
 # `kind` in report.json
 JSON_KINDS = {RowKind.BASE: "site", RowKind.ALONE: "hospital", RowKind.MERGED: "merged", RowKind.FED3R: "control"}
 
@@ -50,20 +54,22 @@ def compare_models(
     ):
         federation = load_federation(Path(temporary), partition, base, settings, PolicyOptions(method=options.method))
         evaluator = federation.evaluator
-        rows = [evaluator.row(kind, name, evaluator.test_logits(weights)) for kind, name, weights in models]
-        control = Experiment(federation).run([RowKind.FED3R])
-    return evaluator.result([*rows, *control.rows], control.notes)
+        logits = [ModelLogits(name, kind, evaluator.test_logits(weights)) for kind, name, weights in models]
+        control = Experiment(federation)
+        notes = control.run([RowKind.FED3R]).notes
+        result = compare(evaluator.samples, [*logits, *control.logits([RowKind.FED3R])])
+    return replace(result, notes=notes, patient_ids=evaluator.patient_ids)
 
 
 def verdict(result: SimulationResult) -> str:
     """Compare the released model with the best single hospital, and with the control."""
-    released = result.merged
-    best = result.best_hospital("balanced_accuracy")
-    assert released is not None and best is not None  # noqa: S101, PT018  `compare_models` evaluates both
-    comparisons = [_compare(released, best, f"the best hospital's own model ({best.model})")]
-    controls = (row for row in result.rows if row.kind is RowKind.FED3R)
-    comparisons += [_compare(released, row, "a linear probe on all hospitals' images") for row in controls]
-    return "\n  ".join(["In points of balanced accuracy, the released model", *comparisons])
+    assert result.merged is not None  # noqa: S101  `compare_models` evaluates it
+    lines = ["The released model"]
+    for baseline, description in BASELINES.items():
+        gain = Gain.read(result.table, result.merged.model, baseline)
+        if gain.by_metric:
+            lines.append(f"is {gain.outcome} than {description}: {gain}")
+    return "\n  ".join(lines)
 
 
 def describe_errors_at_home(state_folders: Iterable[Path], version: str) -> str:
@@ -84,18 +90,6 @@ def describe_errors_at_home(state_folders: Iterable[Path], version: str) -> str:
         f"  {errors['own']} with their own models, {errors['release']} with the released model, and "
         f"{errors['personalised']} with personalised models, which combine the two"
     )
-
-
-def _compare(model: Row, baseline: Row, description: str) -> str:
-    """Say how a model compares with a baseline. A difference whose interval includes 0 is a tie."""
-    difference = model.difference(baseline, "balanced_accuracy")
-    if difference.low > 0:
-        outcome = "is better than"
-    elif difference.high < 0:
-        outcome = "is worse than"
-    else:
-        outcome = "ties with"
-    return f"{outcome} {description}: {format_difference(difference)}"
 
 
 def write_report(result: SimulationResult, seconds: Mapping[Step, float], folder: Path) -> None:

@@ -12,7 +12,10 @@ from pathlib import Path
 import numpy as np
 
 from datavector.artifacts.base_model import BASE_WEIGHTS_FILE
+from datavector.artifacts.safetensors_io import FloatArray
 from datavector.errors import ArtifactError, DataVectorError
+from datavector.evaluation.bootstrap import ACCURACY, bootstrap
+from datavector.inference.prevalence import Prevalence
 from datavector.personalisation.choice import METHOD_VERSION
 from datavector.training.cpu_time import training_cost
 from datavector.utils.console import ProgressCallback, format_count, print_line, progress
@@ -26,16 +29,14 @@ from datavector_trials.simulation.inputs.hospital import Hospital
 from datavector_trials.simulation.options import FedAvgOptions, RowKind
 from datavector_trials.simulation.pooled import PooledTraining
 from datavector_trials.simulation.progress import TotalProgress
-from datavector_trials.simulation.report.cross_site import PERSONALISED, CrossSite, ModelLogits
+from datavector_trials.simulation.report.comparisons import ModelLogits, compare
 from datavector_trials.simulation.report.curves import load_curve
-from datavector_trials.simulation.report.own_patients import compare_adjusted
 from datavector_trials.simulation.report.personalised import personalised_logits
 from datavector_trials.simulation.report.results import (
-    AdjustedComparison,
-    HospitalGain,
-    Row,
+    PERSONALISED,
     SimulationResult,
     Uploads,
+    alone_name,
     format_estimate,
 )
 from datavector_trials.simulation.report.verdict import with_verdict
@@ -55,10 +56,6 @@ NO_UPLOADS = Uploads(0, 0.0)
 
 def merged_name(generation: int) -> str:
     return f"Merged, generation {generation}"
-
-
-def alone_name(hospital: str) -> str:
-    return f"{hospital} alone"
 
 
 @dataclass(frozen=True)
@@ -125,25 +122,17 @@ class Experiment:
         ]
         for step in finished:
             notes += [f"{step.label}: {note}" for note in json.loads(step.result.with_suffix(".json").read_bytes())]
-        rows = sorted(map(self._row, finished), key=lambda row: [*RowKind].index(row.kind))
         curves = [point for step in steps for path in step.curves for point in load_curve(path)]
-        gains = self._hospital_gains(finished)
-        samples = self.federation.evaluator.samples
-        result = replace(
-            self.federation.evaluator.result(rows, notes),
-            hospitals=gains,
-            curves=curves,
-            adjusted=self._adjusted(finished),
-            cross_site=CrossSite.compute(samples, self.logits(kinds), self.titles) if samples.ranked_classes else None,
-        )
-        return with_verdict(result)
+        evaluator = self.federation.evaluator
+        result = compare(evaluator.samples, self.logits(kinds), self.titles, self._log_prior())
+        return with_verdict(replace(result, notes=notes, curves=curves, patient_ids=evaluator.patient_ids))
 
     def logits(self, kinds: Collection[RowKind]) -> list[ModelLogits]:
         """Load the test logits of the finished rows and personalised models, in the table's order."""
         models = []
         for step in self._steps(kinds):
             if (step.kind or step.label == PERSONALISED) and is_file(step.result):
-                models.append(ModelLogits(step.label, step.kind, np.load(step.result), step.hospital))
+                models.append(ModelLogits(step.label, step.kind, np.load(step.result), step.hospital, step.uploads()))
         return sorted(models, key=lambda model: [*RowKind].index(model.kind or RowKind.MERGED))
 
     def pending_cost(self, kinds: Collection[RowKind]) -> float:
@@ -176,33 +165,17 @@ class Experiment:
                         self._failures[step.label] = error
                         print_line(f"      failed: {error.message}")
                 if step.kind is not None and is_file(step.result):
-                    print_line(f"      accuracy, %: {format_estimate(self._row(step).accuracy)}")
+                    scores = bootstrap(self.federation.evaluator.samples, np.load(step.result), [ACCURACY])
+                    print_line(f"      accuracy, %: {format_estimate(scores.estimate(ACCURACY))}")
 
-    def _row(self, step: Step) -> Row:
-        assert step.kind is not None  # noqa: S101  trainings have no row
-        row = self.federation.evaluator.row(step.kind, step.label, np.load(step.result))
-        return replace(row, uploads=step.uploads(), ascii_name=alone_name(step.hospital) if step.hospital else "")
-
-    def _hospital_gains(self, finished: Sequence[Step]) -> list[HospitalGain]:
-        merged = [step for step in finished if step.kind is RowKind.MERGED]
-        if not merged:
-            return []
-        merged_logits = np.load(merged[-1].result)
-        compare = self.federation.evaluator.hospital_gain
-        gains = [
-            compare(step.hospital, self._title(step.hospital), np.load(step.result), merged_logits)
-            for step in finished
-            if step.hospital
-        ]
-        return [gain for gain in gains if gain is not None]
-
-    def _adjusted(self, finished: Sequence[Step]) -> list[AdjustedComparison]:
-        merged = [step.result for step in finished if step.label == merged_name(self.federation.last_generation)]
-        if not merged:
-            return []
-        alone = {step.hospital: np.load(step.result) for step in finished if step.hospital}
-        comparisons = compare_adjusted(self.federation, alone, np.load(merged[0]))
-        return [comparison._replace(hospital=self._title(comparison.hospital)) for comparison in comparisons]
+    def _log_prior(self) -> FloatArray:
+        """Return for each test sample the log prior that adjusts a model to its hospital's training patients."""
+        samples = self.federation.evaluator.samples
+        log_prior = np.zeros((len(samples.labels), len(samples.classes)), dtype=np.float32)
+        for name, hospital in self.federation.hospitals.items():
+            prevalence = Prevalence.count(hospital.train.records, samples.classes, name)
+            log_prior[samples.is_at(name)] = np.log(prevalence.weights(samples.classes))
+        return log_prior
 
     def _personalisation(self) -> Step:
         federation = self.federation
@@ -237,7 +210,7 @@ class Experiment:
                 yield from (self._training(name, number) for name in federation.hospitals)
             step = self._evaluation(RowKind.MERGED, merged_name(number), partial(self._merged, number), MERGE_COST)
             yield replace(step, uploads=partial(self._uploads, number))
-        has_own_patients = any(map(federation.evaluator.test_indices, federation.hospitals))
+        has_own_patients = federation.evaluator.samples.is_at(*federation.hospitals).any()
         if RowKind.MERGED in kinds and has_own_patients:
             yield self._personalisation()
         if RowKind.SUM in kinds:

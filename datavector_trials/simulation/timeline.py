@@ -18,6 +18,7 @@ from aggregator.store.files import Store
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.data import DecodedImages
 from datavector.errors import DataVectorError
+from datavector.evaluation.bootstrap import bootstrap
 from datavector.training.settings import TrainSettings
 from datavector.training.train import TrainResult, train
 from datavector.utils.clock import utc_now
@@ -26,7 +27,7 @@ from datavector.utils.fs import link_or_copy
 from datavector_trials.simulation.consortium import BEGINNING, VirtualConsortium
 from datavector_trials.simulation.federation import Federation
 from datavector_trials.simulation.options import RowKind
-from datavector_trials.simulation.report.results import HospitalCost, TimedRelease, Timeline
+from datavector_trials.simulation.report.results import HospitalCost, Row, TimedRelease, Timeline
 from datavector_trials.simulation.schedule import Schedule, format_time
 from datavector_trials.simulation.virtual_agent import VirtualAgent
 from datavector_trials.simulation.virtual_aggregator import InProcessJobRunner, VirtualAggregator
@@ -94,7 +95,8 @@ class ScheduledRun:
         elapsed = utc_now() - BEGINNING
         print_line(f"[{format_time(elapsed)}] Scoring {version.name}")
         evaluator = self._federation.evaluator
-        row = evaluator.row(RowKind.MERGED, version.name, evaluator.test_logits(self._store.weights(version.name)))
+        logits = evaluator.test_logits(self._store.weights(version.name))
+        row = Row(RowKind.MERGED, version.name, bootstrap(evaluator.samples, logits))
         generations = [entry.generation for entry in version.summed_inputs]
         vectors = [generations.count(number) for number in range(version.spec.generation + 1)]
         return TimedRelease(elapsed, row, vectors, is_served=False)

@@ -11,12 +11,14 @@ from bench.models import personalised, recorded_personalised
 from datavector import simulate
 from datavector.backbones.dinov2 import DINOV2_CONFIGS
 from datavector.data.predictions_csv import PREDICTIONS_FILE
-from datavector.evaluation.bootstrap import AUROC_WITHIN
+from datavector.evaluation.bootstrap import AUROC_WITHIN, bootstrap
 from datavector.evaluation.patient_counts import softmax
+from datavector.evaluation.samples import Samples
+from datavector.labels import Classes
 from datavector_trials.simulation.experiment import FED3R, merged_name
 from datavector_trials.simulation.options import RowKind
-from datavector_trials.simulation.report.cross_site import PERSONALISED, ModelLogits, Question
-from datavector_trials.simulation.report.within_hospitals import StratifiedSamples
+from datavector_trials.simulation.report.comparisons import ModelLogits
+from datavector_trials.simulation.report.results import PERSONALISED, Question
 from tests.datavector.training.dinov2 import ARCHITECTURE, TINY_SHAPE
 from tests.files.lesions import synthesise
 from tests.harness.forking import popen
@@ -53,7 +55,7 @@ def test_table_of_results_has_the_simulations_gains(data, tmp_path, monkeypatch)
     columns = accuracy.score([data], RECIPE)
     for title, question in (("lesions", Question.HOME), ("lesions, elsewhere", Question.ELSEWHERE)):
         gain = columns[title][merged_name(1)] - columns[title][accuracy.ALONE]
-        assert gain.estimate(AUROC_WITHIN) == pytest.approx(result.cross_site.gains[question].overall, abs=1e-3)
+        assert gain.estimate(AUROC_WITHIN) == pytest.approx(result.gains[question].auroc, abs=1e-3)
     assert columns["lesions"][FED3R].estimate(AUROC_WITHIN).low > 0.5
     assert PERSONALISED in columns["lesions"]
 
@@ -75,7 +77,8 @@ def test_recorded_personalised_models_have_the_scores_of_the_agents(data, tmp_pa
     fitted = personalised.compare([*personalised.fit_models(output)], tmp_path / "cache")
     for name, test in fitted.tests.items():
         assert comparison.tests[name].is_trained.tolist() == test.is_trained.tolist()
-        aurocs = [source.samples.auroc(source.own_logits[name]) for source in (comparison, fitted)]
+        results = (bootstrap(source.samples, source.own_logits[name]) for source in (comparison, fitted))
+        aurocs = [result.estimate(AUROC_WITHIN).value for result in results]
         assert aurocs[0] == pytest.approx(aurocs[1], abs=1e-3)
     probabilities = softmax(comparison.personalised_at_home, len(recording.classes))
     assert probabilities == pytest.approx(np.exp(simulated), abs=1e-5)
@@ -135,7 +138,7 @@ def test_unfinished_simulation_is_not_recorded(tmp_path):
 
 def test_hospital_without_an_own_model_is_not_scored_as_guessing():
     labels = np.arange(40) % 2
-    test = StratifiedSamples(labels, [*map(str, range(40))], ["north"] * 20 + ["south"] * 20)
+    test = Samples(Classes("ab"), labels, [*map(str, range(40))], ["north"] * 20 + ["south"] * 20)
     north = ModelLogits("north alone", RowKind.ALONE, np.eye(2)[labels], "north")
     column = accuracy.score_on_all_patients(recorded.Recording(test, {north.model: north}))
     assert column.keys() == {accuracy.BEST_ALONE}

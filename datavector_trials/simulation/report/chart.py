@@ -9,11 +9,12 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from datavector.evaluation.class_pairs import describe_unranked_pairs
+from datavector.evaluation.gain import format_difference
+from datavector.evaluation.roc import Estimate
 from datavector.utils.fonts import legible
 from datavector_trials.simulation.options import RowKind
-from datavector_trials.simulation.report.cross_site import CrossSite, Gain, Question
 from datavector_trials.simulation.report.curves import CurvePoint
-from datavector_trials.simulation.report.results import METRIC_TITLES, SimulationResult, format_difference
+from datavector_trials.simulation.report.results import METRIC_TITLES, Question, SimulationResult
 
 COLOURS = {RowKind.MERGED: "#1f6f54", RowKind.ALONE: "#3f6f9f", RowKind.FEDAVG: "#8f4f8f", RowKind.POOLED: "#b8791f"}
 BASELINE_COLOUR = "#777777"
@@ -23,20 +24,20 @@ CURVE_TITLES = {"train_loss": "Training loss", "val_balanced_accuracy": "Balance
 
 def draw_chart(result: SimulationResult, path: Path) -> None:
     """Draw the main table: the cross-site matrix with the verdict's intervals, or else the models' metrics."""
-    matrix = result.cross_site
     labels = {row.model: _hospital_name(row.model, row.ascii_name) for row in result.rows}
-    figure = _cross_site_figure(result, matrix, labels) if matrix and matrix.rows else _metrics_figure(result, labels)
+    figure = _cross_site_figure(result, labels) if result.matrix_models else _metrics_figure(result, labels)
     figure.savefig(path, dpi=130)
 
 
-def _cross_site_figure(result: SimulationResult, matrix: CrossSite, labels: Mapping[str, str]) -> Figure:
-    heights = [0.3 * len(matrix.rows), *([0.45 * len(matrix.gains)] if matrix.gains else [])]
-    size = (max(7, 3.5 + 0.8 * len(matrix.sites)), sum(heights) + 1.2 * len(heights) + 0.4)
+def _cross_site_figure(result: SimulationResult, labels: Mapping[str, str]) -> Figure:
+    gains = {question: gain.auroc for question, gain in result.gains.items() if gain.auroc}
+    heights = [0.3 * len(result.matrix_models), *([0.45 * len(gains)] if gains else [])]
+    size = (max(7, 3.5 + 0.8 * len(result.sites)), sum(heights) + 1.2 * len(heights) + 0.4)
     figure = Figure(figsize=size, layout="constrained")
     panels = figure.subplots(len(heights), height_ratios=heights, squeeze=False)[:, 0]
-    _draw_matrix(panels[0], result, matrix, labels)
-    if matrix.gains:
-        _draw_gains(panels[1], matrix.gains)
+    _draw_matrix(panels[0], result, labels)
+    if gains:
+        _draw_gains(panels[1], gains)
     if result.unranked_pairs and result.merged:
         pairs = legible(describe_unranked_pairs(result.unranked_pairs))
         note = f"This AUROC {pairs}. The merged model's pooled AUROC is {100 * result.merged.auroc.value:.1f}."
@@ -44,24 +45,26 @@ def _cross_site_figure(result: SimulationResult, matrix: CrossSite, labels: Mapp
     return figure
 
 
-def _draw_matrix(axes: Axes, result: SimulationResult, matrix: CrossSite, labels: Mapping[str, str]) -> None:
-    areas = [[*row.aurocs, row.within.value] for row in matrix.rows]
-    axes.imshow(areas, cmap="Greens", vmin=0.5, vmax=1.25, aspect="auto")  # light enough for black text
-    for position, row in enumerate(matrix.rows):
-        for column, text in enumerate([*result.matrix_cells(matrix, row), f"{100 * row.within.value:.1f}"]):
+def _draw_matrix(axes: Axes, result: SimulationResult, labels: Mapping[str, str]) -> None:
+    models = result.matrix_models
+    areas = []
+    for position, model in enumerate(models):
+        areas.append([figure.value if figure else math.nan for figure in result.matrix_row(model)])
+        for column, text in enumerate([*result.matrix_cells(model), f"{100 * areas[-1][-1]:.1f}"]):
             axes.text(column, position, text, ha="center", va="center")
-    columns = [*(_hospital_name(site.title, site.hospital) for site in matrix.sites), "Within hospitals"]
+    axes.imshow(areas, cmap="Greens", vmin=0.5, vmax=1.25, aspect="auto")  # light enough for black text
+    columns = [*(_hospital_name(site.title, site.hospital) for site in result.sites), "Within hospitals"]
     axes.set_xticks(range(len(columns)), columns, rotation=25, ha="right", parse_math=False)
-    axes.set_yticks(range(len(areas)), [labels.get(row.model, row.model) for row in matrix.rows], parse_math=False)
-    axes.axvline(len(matrix.sites) - 0.5, color="white", linewidth=4)
+    axes.set_yticks(range(len(areas)), [labels.get(model, model) for model in models], parse_math=False)
+    axes.axvline(len(result.sites) - 0.5, color="white", linewidth=4)
     axes.spines[:].set_visible(False)
     axes.set_title("AUROC in % on each hospital's test set; * at home", fontsize=10)
 
 
-def _draw_gains(axes: Axes, gains: Mapping[Question, Gain]) -> None:
+def _draw_gains(axes: Axes, gains: Mapping[Question, Estimate]) -> None:
     for position, gain in enumerate(gains.values()):
-        _draw_interval(axes, position, gain.overall, COLOURS[RowKind.MERGED])
-    labels = [f"{question.heading}\n{format_difference(gain.overall)}" for question, gain in gains.items()]
+        _draw_interval(axes, position, gain, COLOURS[RowKind.MERGED])
+    labels = [f"{question}\n{format_difference(gain)}" for question, gain in gains.items()]
     axes.set_yticks(range(len(gains)), labels)
     axes.set_ylim(len(gains) - 0.4, -0.6)
     axes.axvline(0, color=BASELINE_COLOUR, linestyle=":", linewidth=1)

@@ -25,9 +25,10 @@ def personalised_logits(federation: Federation, generation: Generation) -> Float
         return logits
     tests = {}
     for name, hospital in federation.hospitals.items():
-        if not (indices := evaluator.test_indices(name)):
+        is_home = evaluator.samples.is_at(name)
+        if not (indices := np.flatnonzero(is_home).tolist()):
             continue
-        samples = evaluator.samples.subset(indices)
+        samples = evaluator.samples.subset(is_home)
         images = replace(evaluator.test, images=evaluator.test.images[indices])
         tests[name] = HeldOut(
             classes,
@@ -42,7 +43,7 @@ def personalised_logits(federation: Federation, generation: Generation) -> Float
         )
     for name, test in with_pooled_thresholds(tests).items():
         if not test.why_unusable():
-            logits[evaluator.test_indices(name)] = Choice.fit(test).logits(test)
+            logits[evaluator.samples.is_at(name)] = Choice.fit(test).logits(test)
     return logits
 
 

@@ -47,7 +47,7 @@ def test_evaluate_matches_predict_and_reports_requested_subgroups(release, agent
         top_label(prediction) for prediction in predict(release, [record.path for record in result.images.records])
     ]
     assert [CLASSES[index] for index in result.logits["the release"].argmax(axis=1)] == expected
-    assert [name for name, *_ in result.subgroups()] == ["sex: female", "sex: male"]
+    assert [*result.subgroups] == ["sex: female", "sex: male"]
     printed = capsys.readouterr().out
     assert "the release" in printed
     assert "too few patients" in printed, "there are only twelve images"

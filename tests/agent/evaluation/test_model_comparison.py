@@ -15,12 +15,12 @@ import torch
 
 from agent.evaluation.baselines import run_baselines
 from agent.evaluation.comparison_tables import table_paths, write_tables
-from agent.evaluation.model_comparison import Comparison
-from agent.evaluation.prevalence_adjusted import BASE, describe_gain
+from agent.evaluation.model_comparison import ON_OWN_CLASSES, Comparison
 from datavector.backbones.factory import build_model, load_weights
+from datavector.evaluation.gain import Outcome
 from datavector.inference.prevalence import Prevalence
 from datavector.labels import multilabel_classes
-from datavector.personalisation.overview import OWN_MODEL, RELEASE
+from datavector.personalisation.overview import BASE, OWN_MODEL, RELEASE
 from datavector.training.inference import run_inference
 from datavector.training.trainer import write_weights
 from tests.datavector.release.pages.page_checks import text_of
@@ -45,10 +45,27 @@ def make_comparison(**logits: np.ndarray) -> Comparison:
     return Comparison("colours-1", CLASSES, IMAGES, models, PREVALENCE)
 
 
+def gain_of(comparison: Comparison, metric: str = "balanced_accuracy") -> tuple[float, float]:
+    """Return the release's gain over the own model, and half the width of its interval."""
+    release = ON_OWN_CLASSES if comparison.untrained_classes() else RELEASE
+    value, low, high = comparison.table.estimate(release, metric, minus=OWN_MODEL)
+    return value, (high - low) / 2
+
+
+def correct_predictions(comparison: Comparison) -> list[tuple[str, int, int]]:
+    """Return each model's, without and with prevalence adjustment."""
+    metrics = "accuracy", "adjusted_accuracy"
+    return [(name, *(comparison.table.counts(name, metric)[0] for metric in metrics)) for name in comparison.logits]
+
+
+def adjusted_true_positives(comparison: Comparison, label: str) -> int:
+    return comparison.table.counts(RELEASE, "adjusted_sensitivity", label=label)[0]
+
+
 def test_gain_over_local_model_is_reported_with_margin_of_error():
     better = make_comparison(release=confident_logits(90), local=confident_logits(60))
-    assert better.gain() == (pytest.approx(1 / 3, abs=0.01), pytest.approx(0.1, abs=0.03))
-    assert better.overview.gains[RELEASE, OWN_MODEL].is_clearly_better
+    assert gain_of(better) == (pytest.approx(1 / 3, abs=0.01), pytest.approx(0.1, abs=0.03))
+    assert better.overview.gain(RELEASE, OWN_MODEL).outcome is Outcome.BETTER
     assert "+33.3 points" in better.overview.differences[0]
     worse = make_comparison(release=confident_logits(60), local=confident_logits(90))
     assert "clearly loses to your own model" in worse.verdict().text
@@ -56,12 +73,6 @@ def test_gain_over_local_model_is_reported_with_margin_of_error():
     assert "too few to tell whether it beats your own model" in unclear.verdict().text
     assert "+1.1 points" in unclear.overview.differences[0]
     assert make_comparison(release=confident_logits(90)).overview.differences == []
-
-
-@pytest.mark.parametrize("gain", [(0.021, 0.098), (0.021, 0.111), (-0.09, 0.095), (0.0, 0.001), (0.05, 0.05)])
-def test_interval_that_includes_zero_is_not_green(gain):
-    assert abs(gain[0]) <= gain[1]
-    assert describe_gain(gain, "accuracy").startswith("These results do not show whether")
 
 
 @pytest.mark.parametrize(("identified", "noun"), [(0, "images"), (45, "samples"), (90, "patients")])
@@ -127,14 +138,14 @@ def test_local_model_is_compared_only_on_classes_it_was_trained_on():
     local_logits = confident_logits(90)
     local_logits[:, 2] = 20
     comparison = replace(make_comparison(release=confident_logits(90), local=local_logits), training_counts=(30, 30, 0))
-    assert comparison.gain() == (0, pytest.approx(0.045, abs=0.01))
+    assert gain_of(comparison) == (0, pytest.approx(0.06, abs=0.01))
     assert "has not learnt bright, which the AUROC leaves out" in comparison.overview.legend
-    assert [(name, score["balancedAccuracy"], score["classes"]) for name, score in comparison.scores()] == [
-        (RELEASE, 1, 3),
-        (f"{RELEASE}, restricted to your classes", 1, 2),
-        (OWN_MODEL, 1, 2),
+    assert [(name, accuracy[:5], classes) for name, accuracy, classes, _ in comparison.model_lines()[1:]] == [
+        (RELEASE, "100.0", "3 of 3"),
+        (ON_OWN_CLASSES, "100.0", "2 of 3"),
+        (OWN_MODEL, "100.0", "2 of 3"),
     ]
-    assert [row.aurocs[1] is None for row in comparison.by_class()] == [False, False, True]
+    assert [comparison.table.get(OWN_MODEL, "auroc", label=label) is None for label in CLASSES] == [False, False, True]
     assert "+66.7" in replace(comparison, training_counts=()).overview.differences[0], (
         "without training counts, all classes are compared"
     )
@@ -150,13 +161,12 @@ def test_prevalence_adjusted_accuracy_is_compared_between_models():
     images = replace(IMAGES, labels=torch.from_numpy(labels))
     prevalence = Prevalence("here", dict(zip(CLASSES, (9, 81, 0), strict=True)))
     comparison = Comparison("colours-1", CLASSES, images, {RELEASE: logits, OWN_MODEL: local_logits}, prevalence)
-    assert comparison.adjusted.rows() == [
+    assert correct_predictions(comparison) == [
         (RELEASE, 9, 81),
         (OWN_MODEL, 9, 36),
     ]
-    assert comparison.adjusted.gain() == (pytest.approx(0.5), pytest.approx(0.104, abs=0.002))
-    (adjusted,) = comparison.adjusted.sentences()
-    assert "is better than your own model (+50.0 points of adjusted accuracy, from +39.5 to" in adjusted
+    assert gain_of(comparison, "adjusted_accuracy") == (pytest.approx(0.5), pytest.approx(0.11, abs=0.002))
+    assert "is better than your own model: +50.0 points of adjusted accuracy" in comparison.adjusted_sentence()
     verdict = comparison.verdict()
     assert verdict.style == "warn"
     assert "Of 81 images with red, none was detected." in comparison.decision_summary().text, (
@@ -164,14 +174,14 @@ def test_prevalence_adjusted_accuracy_is_compared_between_models():
     )
     assert "+0.0 points" in comparison.overview.differences[0], "unadjusted, both models always predict dark"
     swapped = replace(comparison, logits={RELEASE: local_logits, OWN_MODEL: logits})
-    assert "is WORSE than your own model" in swapped.adjusted.sentences()[0]
-    assert [(row.true_positives, row.adjusted_true_positives) for row in comparison.by_class()] == [
+    assert "is worse than your own model" in swapped.adjusted_sentence()
+    assert [(row.true_positives, adjusted_true_positives(comparison, row.label)) for row in comparison.by_class()] == [
         (9, 0),
         (0, 81),
         (0, 0),
     ]
     with_ood = replace(comparison, is_ood=np.arange(90) < 10)
-    assert with_ood.adjusted.rows() == [(RELEASE, 9, 71), (OWN_MODEL, 9, 36)], "OOD images are excluded"
+    assert correct_predictions(with_ood) == [(RELEASE, 9, 71), (OWN_MODEL, 9, 36)], "OOD images are excluded"
     assert "10 got no prediction" in with_ood.decision_summary().text
 
 
@@ -217,18 +227,18 @@ def test_multilabel_comparison_scores_each_finding_separately(tmp_path: Path):
         comparison.class_sentences()[0]
         == "Of 45 images with effusion, 43 were detected, with 2 false positives among 45 others."
     )
-    assert comparison.scores()[0][1]["balancedAccuracy"] == pytest.approx((1 - 4 / 90 + 1) / 2, abs=1e-3)
-    assert comparison.gain() == (pytest.approx(0.2, abs=1e-3), pytest.approx(0.1, abs=0.06))
-    ((name, patients, _, scored_classes),) = comparison.subgroups()
-    assert (name, patients, scored_classes) == ("sex: female", 90, 2)
+    assert comparison.table.get(RELEASE, "balanced_accuracy").value == pytest.approx((1 - 4 / 90 + 1) / 2, abs=1e-3)
+    assert gain_of(comparison) == (pytest.approx(0.2, abs=1e-3), pytest.approx(0.1, abs=0.06))
+    _, (name, patients, _, scored_classes) = comparison.subgroup_lines()
+    assert (name, patients, scored_classes) == ("sex: female", "90", "2 of 2")
     comparison.write(tmp_path / "page.html")
     page = (tmp_path / "page.html").read_text(encoding="utf-8")
     assert "4 predictions about findings of 90 images were wrong." in page
     assert "effusion, predicted as no effusion (100.0 %)" in page
-    assert comparison.adjusted.rows()[0] == (RELEASE, 90 - 4 + 30, 90 - 4 + 30)
+    assert correct_predictions(comparison)[0] == (RELEASE, 90 - 4 + 30, 90 - 4 + 30)
     without_nodules = replace(comparison, training_counts=(45, 45, 0, 0))
-    assert without_nodules.adjusted.rows()[0] == (RELEASE, 86, 86), "the local model was not trained on nodules"
-    assert without_nodules.by_class()[1].adjusted_true_positives == 10
+    assert correct_predictions(without_nodules)[0] == (RELEASE, 86, 86), "the local model was not trained on nodules"
+    assert adjusted_true_positives(without_nodules, "nodule") == 10
     all_positive = replace(comparison, images=replace(images, labels=torch.ones_like(images.labels)))
     assert "Missing for effusion: 0 with it, and 5 without it" in all_positive.verdict().text
     assert all_positive.class_sentences()[0].startswith("Of 90 images with effusion, 45 were detected")
@@ -292,7 +302,7 @@ def test_verdict_is_about_the_release_as_served_if_the_hospital_lacks_a_class():
         images=replace(IMAGES, labels=torch.from_numpy(labels)),
         training_counts=(9, 9, 0),
     )
-    assert ("clearly loses to your own model" in comparison.verdict().text, comparison.gain()[0]) == (True, 0)
+    assert ("clearly loses to your own model" in comparison.verdict().text, gain_of(comparison)[0]) == (True, 0)
 
 
 def test_page_opens_with_the_three_models_and_its_preview_claims_no_decisions(tmp_path: Path):
@@ -308,7 +318,7 @@ def test_page_opens_with_the_three_models_and_its_preview_claims_no_decisions(tm
     assert re.search(r"of 90 images your own model 5 .*? the release 20 .*? the personalised model 5 ", page)
     assert "colours-1 Serve the personalised model" in page
     assert ("is a preview" in page, "Decisions of the personalised model" in page) == (True, False)
-    assert len(replace(comparison, is_independent=False).overview.rows) == 2
+    assert len(replace(comparison, is_independent=False).overview.models) == 2
 
 
 def test_prevalence_adjustment_is_not_in_the_open_part_of_the_page(tmp_path: Path):
@@ -321,5 +331,5 @@ def test_prevalence_adjustment_is_not_in_the_open_part_of_the_page(tmp_path: Pat
 def test_headline_gain_is_the_difference_in_the_table_despite_abstentions():
     comparison = make_comparison(release=confident_logits(90), local=confident_logits(60))
     comparison = replace(comparison, is_ood=np.arange(90) >= 75)
-    release, local = (score["balancedAccuracy"] for _, score in comparison.scores())
-    assert comparison.gain()[0] == pytest.approx(release - local)
+    release, local = (comparison.table.get(name, "balanced_accuracy").value for name in (RELEASE, OWN_MODEL))
+    assert gain_of(comparison)[0] == pytest.approx(release - local)

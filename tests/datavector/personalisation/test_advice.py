@@ -95,7 +95,7 @@ RULES = {
         f"{SERVE_BUT} b. ...",
     ),
     "20 patients and a fair model": (
-        compare(None, 12, None, samples=TWENTY),
+        compare(None, 15, None, samples=TWENTY),
         f"{NOT_YET} is not clearly better than chance. "
         f"At this AUROC, the evidence would need about ... more patients. {OTHER_IMAGES}",
     ),
@@ -184,8 +184,8 @@ def test_advice_on_images_that_may_have_been_trained_on_says_so():
 
 
 def test_estimated_number_of_missing_patients_gives_the_evidence():
-    few = compare(None, 12, None, samples=TWENTY).held_out
-    missing = int(re.search(r"about (\d+) more", advise(compare(None, 12, None, samples=TWENTY)).text)[1])
+    few = compare(None, 15, None, samples=TWENTY).held_out
+    missing = int(re.search(r"about (\d+) more", advise(compare(None, 15, None, samples=TWENTY)).text)[1])
     repeated = np.resize(np.arange(20), 20 * math.ceil(1 + missing / 20))
     more = HeldOut(
         few.classes, few.labels[repeated], [""] * len(repeated), few.release_logits[repeated], None, NOBODY[:3]
@@ -195,14 +195,14 @@ def test_estimated_number_of_missing_patients_gives_the_evidence():
 
 def test_table_of_a_preview_says_nothing_of_its_detector():
     overview = compare(3, 12, 6, release_abstains=None, is_preview=True)
-    assert [cells[-1] for cells in overview.cells] == ["no detector", "no detector", "not known yet"]
+    assert [cells[-1] for cells in overview.lines[1:]] == ["no detector", "no detector", "not known yet"]
 
 
 def test_errors_of_refused_patients_count_and_refusals_have_their_own_column():
     overview = compare(3, 12, 6, release_abstains=SAMPLES < 11)
-    assert overview.header[1] == "errors, of 90"
-    assert [cells[1::2] for cells in overview.cells] == [["3", "no detector"], ["12", "11"], ["6", "11"]]
+    assert overview.lines[0][1] == "errors, of 90"
+    assert [cells[1::2] for cells in overview.lines[1:]] == [["3", "no detector"], ["12", "11"], ["6", "11"]]
 
 
 def test_own_model_keeps_a_class_that_the_release_lacks():
-    assert compare(0, 30, 30, suppressed=["c"]).rows[0].errors == 0
+    assert compare(0, 30, 30, suppressed=["c"]).lines[1][1] == "0"

@@ -4,6 +4,7 @@ import json
 import os
 import resource
 import shutil
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -16,10 +17,18 @@ from datavector.artifacts.vector import open_vector, write_vector
 from datavector.artifacts.vector_noise import noise_scales
 from datavector.errors import ConfigError, DataError, GpuBusy, ReleaseError, UsageError
 from datavector_trials.simulation.federation import Federation
+from datavector_trials.simulation.report.results import AT_HOME, BEST_HOSPITAL, Question
 from tests.datavector.inference.raw_predictions import predict, top_label
 from tests.datavector_trials.simulation.conftest import HOSPITALS
 from tests.datavector_trials.simulation.report.reference_auroc import auroc_by_pairs
 from tests.integration.conftest import draw_images
+
+
+def saved_figure(saved, model, metric, **where):
+    """Return the value of a figure in results.json."""
+    key = {"model": model, "metric": metric, "label": "", "minus": "", "subgroup": "", "hospital": "", **where}
+    (value,) = (figure["value"] for figure in saved["figures"] if key.items() <= figure.items())
+    return value
 
 
 def test_simulate_reports_default_rows_and_release_reproduces_merged_accuracy(simulate, images, tmp_path):
@@ -49,7 +58,9 @@ def test_simulate_reports_default_rows_and_release_reproduces_merged_accuracy(si
 
     saved = json.loads((tmp_path / "out/results.json").read_bytes())
     best = max(result[f"{name} alone"].accuracy.value for name in HOSPITALS)
-    assert saved["rows"][5]["minus_best_hospital"]["accuracy"]["value"] == pytest.approx(accuracy - best, abs=1e-5)
+    assert saved_figure(saved, result.merged.model, "accuracy", minus=BEST_HOSPITAL) == pytest.approx(
+        accuracy - best, abs=1e-5
+    )
     assert (tmp_path / "out/results.txt").read_text(encoding="utf-8") == f"{result}\n"
     assert (tmp_path / "out/results.png").read_bytes().startswith(b"\x89PNG")
 
@@ -238,7 +249,7 @@ def test_fedavg_learning_rate_changes_only_fedavg_and_pairs_with_finished_rows(s
     tuned = simulate(rows="merged", fedavg_learning_rate=2.5e-5, **options)
     assert [row.model for row in tuned.rows] == ["Merged, generation 0", "FedAvg, 2 rounds, rate 2.5e-05"]
     assert tuned.merged.auroc == untuned.merged.auroc
-    difference = tuned.to_dict()["rows"][1]["merged_minus_this"]["auroc"]["value"]
+    difference = saved_figure(tuned.to_dict(), tuned.merged.model, "auroc", minus=tuned.rows[1].model)
     assert difference == pytest.approx(tuned.merged.auroc.value - tuned.rows[1].auroc.value, abs=1e-5)
 
     def logits(folder, row):
@@ -267,39 +278,33 @@ def test_per_hospital_results_use_local_test_patients_and_escape_names_in_html(s
     (tmp_path / "all.csv").write_text("\n".join(["file,label,hospital,split", *lines]), encoding="utf-8")
     result = simulate(tmp_path / "all.csv", test=None, rows="alone,merged", generations=0)
 
-    north, south = result.hospitals
-    assert [(north.hospital, north.test_patients), (south.hospital, south.test_patients)] == [
-        (titles["north"], 30),
-        (titles["south"], 18),
-    ]
+    saved = result.to_dict()
+    assert [[*site.values()] for site in saved["hospitals"]] == [[titles["north"], 30], [titles["south"], 18]]
+    at_north = partial(saved_figure, saved, hospital=titles["north"])
     north_test_files = files["north"][::3]
     labels = [top_label(prediction) for prediction in predict(result.release, north_test_files)]
     accuracy = np.mean([label == file.parent.name for label, file in zip(labels, north_test_files, strict=True)])
-    assert north.merged.accuracy.value == pytest.approx(accuracy)
+    assert at_north(result.merged.model, "accuracy") == pytest.approx(accuracy, abs=1e-5)
     logits = np.load(tmp_path / "out/work/logits/b alone.npy")[:30]
-    assert north.alone.accuracy.value == pytest.approx(np.mean(logits.argmax(axis=1) == np.arange(30) // 10))
-    gain = result.to_dict()["hospitals"][0]["gain"]["accuracy"]["value"]
-    assert gain == pytest.approx(accuracy - north.alone.accuracy.value, abs=1e-5)
+    alone = np.mean(logits.argmax(axis=1) == np.arange(30) // 10)
+    assert at_north(AT_HOME, "accuracy") == pytest.approx(alone, abs=1e-5)
+    assert at_north(result.merged.model, "accuracy", minus=AT_HOME) == pytest.approx(accuracy - alone, abs=1e-5)
 
     with (tmp_path / "out/predictions.csv").open(encoding="utf-8-sig") as file:
         rows = [row for row in csv.DictReader(file) if row["hospital"] == titles["north"]]
     assert [(row["file"], row["label"]) for row in rows] == [(str(file), file.parent.name) for file in north_test_files]
     truth = np.array([row["label"] for row in rows])
-    for model in result.to_dict()["cross_site"]["rows"]:
-        scores = {label: np.array([float(row[f"{model['model']}: {label}"]) for row in rows]) for label in set(truth)}
+    for model in result.matrix_models:
+        scores = {label: np.array([float(row[f"{model}: {label}"]) for row in rows]) for label in set(truth)}
         expected = np.mean([auroc_by_pairs(values, truth == label) for label, values in scores.items()])
-        assert model["aurocs"][0] == pytest.approx(expected, abs=1e-5)
+        assert at_north(model, "auroc") == pytest.approx(expected, abs=1e-5)
     assert (tmp_path / "out/predictions.csv").stat().st_mode & 0o777 == 0o600
-    assert [*result.cross_site.gains] == [
-        "at_home",
-        "at_home_with_personalised_model",
-        "at_other_hospitals",
-    ]
+    assert [*result.gains] == [Question.HOME, Question.PERSONALISED, Question.ELSEWHERE]
     assert result.summary().count("\nModel ") == 1
 
     assert result["b alone"] is result["東京 <b> alone"]
     html = result._repr_html_()
-    assert html.count("<table>") == 5
+    assert html.count("<table>") == 4
     assert "東京 &lt;b&gt; alone" in html
     assert "<b>" not in html
     assert repr(result) == str(result)
@@ -386,7 +391,7 @@ def test_refused_images_and_unranked_classes_are_reported(simulate, tmp_path):
     west, north = result.refusals
     assert west.refused == west.images == sum("West" in row["file"] for row in rows)
     assert north.refused == 0
-    assert result.matrix_cells(result.cross_site, result.cross_site.rows[0])[1] == "refused"
+    assert result.matrix_cells(result.merged.model)[1] == "refused"
     summary = " ".join(result.summary().split())
     assert f"{west} at {west.hospital}" in summary
     assert "does not test a against b," in summary
