@@ -290,7 +290,8 @@ class Client(Connection):
         records = ledger.withdrawal_records()
         if not (vectors or results or records or erasures or even_if_empty):
             return None
-        bases = sorted({base for base, _ in ledger.vectors()})
+        evaluated = (entry.base for entry in ledger.entries() if entry.what == EntryKind.EVALUATION and entry.base)
+        bases = sorted({*evaluated, *(base for base, _ in ledger.vectors())})
         request = WithdrawRequest(sent=vectors, results=results, only_sent=True, base_digests=bases, erasures=erasures)
         records.add_to(request)
         return self._withdraw(EntryKind.WITHDRAWAL_REPLAY, "RepeatWithdrawal", request)

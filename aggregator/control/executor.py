@@ -35,6 +35,7 @@ from aggregator.resources.update import Outcome, UpdateStatus
 from aggregator.resources.vector import DataVector
 from aggregator.resources.version import ModelVersion, Phase
 from aggregator.store.files import Store
+from aggregator.store.restore_hold import RestoreHold
 from datavector.errors import ApiConflict
 from datavector.pki.certificate import load_chain_and_key
 from datavector.release.write import update_evaluation
@@ -166,7 +167,9 @@ class StoreFiles:
         self.store.delete_withdrawn_evaluations(version.name)
         if self.store.signing:  # fail early: a release that cannot be signed again must not be modified
             load_chain_and_key(self.store.signing.certificate, self.store.signing.key)
-        evaluations = self.store.load_evaluations(version.name)
+        left_out = RestoreHold.read(self.store).left_out(version)
+        stored = self.store.load_evaluations(version.name)
+        evaluations = {hospital: results for hospital, results in stored.items() if hospital not in left_out}
         original = (self.store.report(version.name) or {}).get("evaluation")
         contributors = frozenset(source.hospital for source in version.sources)
         evaluation = update_evaluation(self.store.release(version.name), evaluations, contributors, original)

@@ -6,9 +6,10 @@ Tests: tests/aggregator/embedded/test_reconciler.py, tests/aggregator/control/pl
 """
 
 from collections import defaultdict
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Set
 from dataclasses import replace
 from datetime import timedelta
+from pathlib import Path
 from typing import Any
 
 from aggregator.control.job_runner import JobRunner
@@ -180,6 +181,7 @@ def _read_policy_state(policy: MergePolicy, snapshot: Snapshot, store: Store) ->
             evaluations = store.load_evaluations(name)
             evaluation_results[name] = {hospital: evaluation.counts for hospital, evaluation in evaluations.items()}
     contradictions = {name: store.contradictions(name) for name in evaluable}
+    hold = snapshot.hold
     thresholds = {name: released_thresholds(store.release(name)) for name in (*ready_names, *reports)}
     return replace(
         state,
@@ -189,7 +191,10 @@ def _read_policy_state(policy: MergePolicy, snapshot: Snapshot, store: Store) ->
         contradictions=contradictions,
         thresholds=thresholds,
         with_outdated_results=frozenset(
-            name for name in contradictions if left_out_results(store.release(name)) != contradictions[name]
+            version.name
+            for version in state.ready
+            if version.name in contradictions
+            and _has_outdated_results(store.release(version.name), contradictions[version.name], hold.left_out(version))
         ),
         versions_with_thresholds=frozenset(name for name, by_class in thresholds.items() if by_class),
         evaluation_results=evaluation_results,
@@ -199,6 +204,11 @@ def _read_policy_state(policy: MergePolicy, snapshot: Snapshot, store: Store) ->
         ),
         is_store_full=base is not None and not store.has_room(_bytes_for_next_version(base)),
     )
+
+
+def _has_outdated_results(release: Path, contradictions: Mapping[str, tuple[int, ...]], unconfirmed: Set[str]) -> bool:
+    reportable = {hospital: classes for hospital, classes in contradictions.items() if hospital not in unconfirmed}
+    return left_out_results(release) != reportable
 
 
 def _bytes_for_next_version(base: BaseModelFolder) -> int:

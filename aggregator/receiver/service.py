@@ -521,9 +521,10 @@ class Receiver:
         answered = {*request.base_digests, *(sent.base_digest for sent in request.sent)}
         vectors = (vector for vector in self.resources.vectors() if vector.spec.hospital == call.hospital)
         needed = {vector.spec.base_model_ref for vector in vectors if vector.has_consent}
+        evaluated = ResultWithdrawals(self.store.root).versions_with_results(call.hospital)
         for version in self.resources.versions():
             contributors = {source.hospital for source in version.sources}
-            if version.status.phase is Phase.READY and call.hospital in contributors:
+            if version.status.phase is Phase.READY and (call.hospital in contributors or version.name in evaluated):
                 needed.add(version.spec.base_model_ref)
         with suppress(OSError):  # the withdrawal is saved, and the next poll asks again
             record_replay(self.store, call.hospital, answered, needed, call.written_at)

@@ -2,7 +2,10 @@
 
 import pytest
 
-from tests.histories.consortium import DAY, HOUR
+from aggregator.store.files import UNCONFIRMED_FOLDER
+from aggregator.store.restore_hold import RestoreHold
+from datavector.release.lineage import read_description
+from tests.histories.consortium import DAY, HOUR, POLICY
 from tests.histories.promises import served_patients
 
 
@@ -18,6 +21,49 @@ def test_running_agent_sends_again_the_vector_that_a_restore_has_lost(new_consor
     consortium.start("c")
     consortium.finish_updates(within=DAY)
     assert consortium.served.hospitals == ("a", "b", "c")
+
+
+@pytest.mark.parametrize("loses_resources", [False, True])
+@pytest.mark.parametrize("has_withdrawn", [False, True])
+def test_results_stay_out_of_the_report_until_their_hospital_confirms(new_consortium, loses_resources, has_withdrawn):
+    consortium = new_consortium(generations={"most": 0})
+    consortium.start("a", "b")
+    consortium.start("c", training={"enabled": False})
+    consortium.finish_updates()
+    consortium.run(2 * HOUR)
+
+    def reported():
+        release = consortium.store.root / "releases" / POLICY
+        return sorted(read_description(release)["evaluation"]["hospitals"]) if release.exists() else None
+
+    assert reported() == [*"abc"]
+    consortium.stop("c")
+    consortium.back_up()
+    if has_withdrawn:
+        consortium.withdraw("c")
+        consortium.run(HOUR)
+    consortium.restore(loses_resources=loses_resources)
+    for mark in "ab":
+        (consortium.store.root / UNCONFIRMED_FOLDER / mark).unlink()
+    assert RestoreHold.read(consortium.store).awaited(next(iter(consortium.versions.values()))) == {"c"}, "no round yet"
+    consortium.run(2 * HOUR)
+    assert reported() == sorted(consortium.served.status.evaluation.hospitals) == [*"ab"]
+    consortium.start("c", training={"enabled": False})
+    consortium.run(HOUR)
+    assert reported() == ([*"ab"] if has_withdrawn else [*"abc"])
+
+
+def test_restored_aggregator_takes_the_vector_of_a_hospital_whose_rejoin_it_has_lost(new_consortium):
+    consortium = new_consortium(generations={"most": 0}, trigger={"minIntervalSeconds": 0})
+    consortium.start(*"abc", every=DAY)
+    consortium.run(HOUR)
+    consortium.withdraw("c")
+    consortium.back_up()
+    consortium.rejoin("c")
+    consortium.restore()
+    consortium.run(DAY)
+    assert not consortium.agents["c"].errors
+    assert any(vector.has_consent for vector in consortium.vectors.values() if vector.spec.hospital == "c")
 
 
 def test_withdrawal_of_uploads_that_a_restored_agent_forgot_outlasts_a_restore(new_consortium):

@@ -12,7 +12,16 @@ the remaining actions of its own scope. There are two exceptions:
 from collections.abc import Callable, Collection, Iterator
 from datetime import datetime
 
-from aggregator.control.planning.actions import Action, Fail, RecordReleases, RunJob, SaveStatus, StopJob, WakeAt
+from aggregator.control.planning.actions import (
+    Action,
+    Fail,
+    RecordEvaluations,
+    RecordReleases,
+    RunJob,
+    SaveStatus,
+    StopJob,
+    WakeAt,
+)
 from aggregator.control.planning.erasures import plan_erasure
 from aggregator.control.planning.input_status import same_readiness, with_base_model_status, with_vector_status
 from aggregator.control.planning.policy_state import PolicyState
@@ -142,6 +151,8 @@ def _plan_result_deletions(snapshot: Snapshot, now: datetime) -> Iterator[tuple[
         if hospitals := snapshot.withdrawn_results.get(version.name):
             gate = gates.get(version.spec.policy_ref)
             yield f"the results of {version.name}", plan_result_deletion(version, hospitals, gate, now)
+        elif version.status.phase is Phase.READY and snapshot.hold.to_leave_out(version):
+            yield f"the results of {version.name}", RecordEvaluations(version.name)
 
 
 def _plan_cleanup(snapshot: Snapshot, now: datetime) -> dict[str, list[Action]]:

@@ -236,7 +236,8 @@ def _record_new_evaluations(state: PolicyState) -> list[Action]:
     for version in state.ready:
         evaluation = version.status.evaluation
         recorded = evaluation.hospitals if evaluation else {}
-        has_new_results = state.evaluators.get(version.name, frozenset()) - recorded.keys()
+        left_out = state.hold.left_out(version)
+        has_new_results = state.evaluators.get(version.name, frozenset()) - recorded.keys() - left_out
         if has_new_results or version.name in state.with_outdated_results:
             actions.append(RecordEvaluations(version.name))
     return actions

@@ -35,8 +35,9 @@ def plan_result_deletion(version: ModelVersion, hospitals: Set[str], gate: Relea
 
     # A model may be failing the quality criteria (`gate`) because of the withdrawn results. Deleting bad results must
     # not let that model pass, so require manual approval for it from now on.
-    is_held_on_results = gate and len(evaluation.hospitals) >= gate.min_hospitals and not version.is_served
-    if is_held_on_results and not hospitals.isdisjoint(evaluation.hospitals) and not approval_reason(version):
+    evaluators = {*evaluation.hospitals, *hospitals}  # after a restore, the gate also reads what the status leaves out
+    is_held_on_results = gate and len(evaluators) >= gate.min_hospitals and not version.is_served
+    if is_held_on_results and not approval_reason(version):
         return _mark(version, NEEDS_APPROVAL, now)
     is_marked = bool(version.condition(RESULTS_WITHDRAWN).reason)
     return RecordEvaluations(version.name) if is_marked else _mark(version, "Erased", now)
