@@ -53,6 +53,8 @@ def _infer_records(store: Store, view: View, hospital: str) -> WithdrawalRecords
         uploaded |= left_at.keys() - {"", scope}
         if not any(Decision(EARLIER, base).overlaps(scope) for base in uploaded):
             standing.add(scope)
+    if standing and not in_force:  # the first releases did not record that a withdrawal was from all base models
+        standing = {""}
     rejoined = in_force if standing else {""}
     return WithdrawalRecords(
         withdrawals=frozenset(Decision(EARLIER, scope) for scope in standing),

@@ -285,11 +285,12 @@ def test_records_have_a_quota_which_spares_no_vector(south, small_base, monkeypa
         ("upload", ""),
         ("withdraw", "small large"),
         ("upload withdraw", "small large"),
-        ("upload withdraw-small", "small"),
+        ("upload withdraw-small", "small large"),
+        ("upload large withdraw-small", "small"),
         ("upload withdraw upload", ""),
         ("upload withdraw upload erase", ""),
         ("upload withdraw upload withdraw", "small large"),
-        ("upload withdraw upload withdraw-small", "small"),
+        ("upload withdraw upload large withdraw-small", "small"),
     ],
 )
 def test_migration_bars_a_hospital_unless_it_has_uploaded_since(
@@ -298,6 +299,8 @@ def test_migration_bars_a_hospital_unless_it_has_uploaded_since(
     for event in events.split():
         if event == "upload":
             assert south.upload(small_base)
+        elif event == "large":
+            assert south.upload(large_base)
         elif event == "erase":
             erase_last_vector(south, utc_now() + timedelta(seconds=1))
         else:

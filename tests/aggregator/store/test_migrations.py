@@ -22,6 +22,7 @@ from aggregator.resources.version import Phase
 from aggregator.store.backup import BackupRepository, restore
 from aggregator.store.backup_layout import parse_backup_time
 from aggregator.store.files import STORE_MARKER, Store
+from aggregator.store.hospital_withdrawals import read_withdrawals
 from aggregator.store.inbox import Inbox, View
 from aggregator.store.migrations import migrate
 from aggregator.store.updates import read_agents
@@ -89,6 +90,7 @@ def contents(root: Path) -> dict[str, Any]:
             "view": View.read(root) if (root / "view.json").exists() else None,
             "inbox": {name: inbox.read(name) for name in inbox.names()},
             "withdrawn": set(inbox.withdrawn()),
+            "hospitals": {name: read_withdrawals(root, name) for name in Store(root).hospitals()},
             "agents": read_agents(Store(root), "trial"),
         }
 
@@ -120,6 +122,16 @@ def test_migration_loses_nothing_when_killed_at_any_write(name: str, tmp_path: P
         assert (contents(root), stored_names(root)) == (expected, names), root.name
         assert kept_files(root).items() >= files.items(), root.name
         assert not statistics_files(root), "no withdrawal reaches them any more"
+
+
+@pytest.mark.parametrize("name", ["0d774f8", "7a039ed-erasures", "a886d71"])
+def test_migration_bars_the_withdrawn_hospital_and_none_that_has_rejoined_or_erased(name: str, tmp_path: Path):
+    unpack(name, tmp_path)
+    store = Store(tmp_path / "site/store")
+    migrate(store)
+    successor = f"sha256:{64 * '0'}"
+    barred = {hospital for hospital in store.hospitals() if read_withdrawals(store.root, hospital).standing(successor)}
+    assert barred == {"west"}
 
 
 @pytest.mark.parametrize("name", ["0f5697a-guest", "7a039ed", "7a039ed-erasures"])
