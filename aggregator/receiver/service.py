@@ -42,7 +42,14 @@ from aggregator.receiver.uploads import Uploads, parse_announcement
 from aggregator.resources.common import ConditionChanges, utc_now
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector
-from aggregator.resources.version import ModelVersion, Phase, newest_ready, newest_served, versions_to_evaluate
+from aggregator.resources.version import (
+    ModelVersion,
+    Phase,
+    newest_passed,
+    newest_ready,
+    newest_served,
+    versions_to_evaluate,
+)
 from aggregator.settings import Limits, ReceiverSettings
 from aggregator.store.files import Store, find_bases
 from aggregator.store.hospital_withdrawals import read_withdrawals, save_withdrawals
@@ -512,7 +519,7 @@ class Receiver:
 
     def _add_outlook(self, preview: WithdrawReply, hospital: str, request: WithdrawRequest) -> None:
         for policy in self.resources.policies():
-            served = newest_served(self._policy_versions(policy.name))
+            served = newest_passed(self._policy_versions(policy.name))  # a pin ends with its version
             if served and served.name in preview.revoked_versions:
                 obstacles = find_obstacles(policy, served, read_agents(self.store, policy.name), hospital, request)
                 preview.outlook.MergeFrom(Outlook(obstacles=obstacles))

@@ -59,6 +59,7 @@ def test_tested_patient_costs_the_version_but_no_vector(new_consortium, spec, wi
     consortium.finish_updates(within=5 * DAY)
     assert consortium.versions[before.name].status.phase is Phase.REVOKED
     assert consortium.served.spec.generation == before.spec.generation
+    assert any(vector.spec.top_up_of for vector in consortium.vectors.values())
     assert consortium.served.status.evaluation.hospitals.keys() == {*"abc"}
     assert all(vector.has_consent for vector in consortium.vectors.values())
     assert not (within and had_a_gap(consortium))

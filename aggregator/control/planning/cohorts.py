@@ -26,7 +26,7 @@ def with_new_vector(state: PolicyState, added: Collection[VersionInput]) -> set[
 
 def missing_from_cohort(state: PolicyState, merge: ModelVersion | None) -> int:
     """Return how many new vectors a merge lacks. None stands for a merge without any vector."""
-    if merge is None or state.is_erased(merge):
+    if merge is None or state.leads_to_erased(merge):
         return state.cohort_size
     if is_repetition(state, merge) or (state.cohort_size == 1 and not merge.spec.start):
         return 0
@@ -35,7 +35,7 @@ def missing_from_cohort(state: PolicyState, merge: ModelVersion | None) -> int:
 
 def is_repetition(state: PolicyState, merge: ModelVersion) -> bool:
     """Whether an earlier merge has added exactly the same vectors to the same model, and may be built again."""
-    if state.is_erased(merge):
+    if state.leads_to_erased(merge):
         return False
     if merge.spec.start:
         return merge.spec.backbone_id in state.released

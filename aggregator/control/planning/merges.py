@@ -38,7 +38,7 @@ def first_slots(state: PolicyState) -> Mapping[str, DataVector]:
     merged = _merged_first_vectors(state, newest)
     usable = {name: vector for name, vector in merged.items() if vector.is_usable and not state.is_listed(vector)}
     is_intact = usable.keys() == {entry.hospital for entry in newest.summed_inputs}
-    is_repeatable = is_intact and not state.is_erased(new_version(state.policy, state.base, usable.values()))
+    is_repeatable = is_intact and not state.leads_to_erased(new_version(state.policy, state.base, usable.values()))
     return usable if is_repeatable else state.first_vectors
 
 

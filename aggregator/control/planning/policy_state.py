@@ -209,10 +209,12 @@ class PolicyState:
         spec = vector.spec
         return any(erasure.lists(spec.hospital, spec.base_model_ref, spec.artifact.digest) for erasure in self.erasures)
 
-    def is_erased(self, version: ModelVersion) -> bool:
-        """Whether an erasure revokes a version of this name, now or later, for a contributor's evaluation results."""
+    def leads_to_erased(self, merge: ModelVersion) -> bool:
+        """Whether a merge, or a version that continues it, holds evaluation results that an erasure lists."""
         results = self.erased_results.union(*(erasure.erased_results for erasure in self.erasures))
-        return any((hospital, version.name) in results for hospital in version.hospitals)
+        is_erased = any((hospital, merge.name) in results for hospital in merge.hospitals)
+        children = (version for version in self.versions if version.spec.start == merge.name)
+        return is_erased or any(map(self.leads_to_erased, children))
 
     def erasure_deadline(self, version: ModelVersion | None) -> datetime | None:
         """Return when an erasure revokes a version at the latest; None if it holds no listed upload."""
