@@ -257,9 +257,14 @@ def patient_erase(
         list[str], typer.Argument(metavar="ID...", help="The IDs as in your data; - reads them from standard input.")
     ],
     within: Annotated[
-        int,
-        typer.Option(metavar="DAYS", min=0, max=366, help="Withdraw by then, even without a new model; 0 for now."),
-    ] = 28,
+        int | None,
+        typer.Option(
+            metavar="DAYS",
+            min=0,
+            max=366,
+            help="Withdraw by then, even without a new model; 0 for now. A new erasure has 28 by default.",
+        ),
+    ] = None,
     config: ConfigOption = None,
     assignments: SetOption = None,
     other_person: Annotated[
@@ -284,7 +289,7 @@ def patient_erase(
 
     options = [OTHER_PERSON] * other_person + [UNKNOWN_ID] * unknown_id
     ids = [patient for argument in patients for patient in read_ids(argument)]
-    order = Order([*dict.fromkeys(ids)], timedelta(within), options, images or (), repeat)
+    order = Order([*dict.fromkeys(ids)], None if within is None else timedelta(within), options, images or (), repeat)
     erase_patients(_settings(config, parse_settings(assignments)), order, partial(_confirm, "Erase?", yes))
 
 

@@ -17,7 +17,10 @@ from datavector.utils.log import printable
 REFIT = "The agent fits the personalised model again, or else deletes it at the deadline, but not within a day."
 KEEPS_VECTOR = "This hospital's newest vector does not hold them."
 NO_NEW_MODEL = "A NEW MODEL MAY NOT COME: {}. Ask the coordinator first, or all clients may lose the model."
-NO_PREVIEW = "The aggregator cannot be asked now which models that revokes, and whether a new one can come."
+NO_PREVIEW = (
+    "The aggregator cannot be asked now which models that revokes, and whether a new one can come. "
+    "It counts the days from when it gets the request."
+)
 
 
 def describe_consequences(settings: AgentSettings, plan: Plan) -> Iterator[str]:

@@ -12,16 +12,17 @@ from agent.data.patient_record import locked_record
 from agent.identity import RENAMING_GUIDE, has_other_name
 from agent.patient.answer import PatientLookup
 from agent.patient.consequences import describe_consequences
+from agent.patient.erasure_record import describe_other_date
 from agent.patient.listing import Listing
 from agent.patient.plan import Order, Plan
 from agent.patient.request import UNKNOWN_ID, ErasureRequest, read_erasures
-from agent.patient.scheduling import begin_withdrawal, catch_up, send_withdrawals
+from agent.patient.scheduling import catch_up, send_withdrawals
+from agent.releases.revocation import end_models
 from agent.runtime import connect, open_agent
 from agent.settings import AgentSettings
 from agent.state_folder import StateFolder
 from agent.withdrawal import WITHDRAW_RETRY_SECONDS
 from datavector.errors import DataError, DataVectorError, Refused
-from datavector.utils.clock import utc_now
 from datavector.utils.console import format_list, print_line
 from datavector.utils.disk_reserve import with_reserve
 from datavector.wire.v1.exchange_pb2 import Account
@@ -97,9 +98,8 @@ def _send(settings: AgentSettings, state: StateFolder, names: set[str]) -> DataV
     def requests() -> list[ErasureRequest]:
         return [request for request in read_erasures(state.ledger) if request.name in names]
 
+    end_models(state)
     for request in requests():
-        if request.deadline <= utc_now():
-            begin_withdrawal(state, request)
         print_line(f"{request} is recorded, with the deadline {request.deadline:%Y-%m-%d %H:%M}Z")
     try:
         with open_agent(settings, patience_seconds=WITHDRAW_RETRY_SECONDS) as agent:
@@ -115,7 +115,9 @@ def _send(settings: AgentSettings, state: StateFolder, names: set[str]) -> DataV
         elif request.confirmed:
             print_line(f"{request}: its uploads are withdrawn; revoked: {', '.join(request.revoked) or 'no model'}")
         else:
-            print_line(f"{request}: the aggregator has confirmed it, and keeps the deadline")
+            print_line(
+                f"{request}: the aggregator has confirmed it, and keeps the deadline{describe_other_date(request)}"
+            )
     return None
 
 

@@ -17,7 +17,8 @@ UNLISTED = "no request lists an upload that has the patient, so run `datavector 
 UNSENT = "the aggregator has NOT confirmed the request, so run the agent"
 WAITING = (
     "the aggregator withdraws the uploads once it serves a model without them and the hospitals have had time to "
-    "switch, or else at the deadline. Its status says who is missing, and the agent hears of it at its next connection"
+    "switch, or else at the deadline{}. Its status says who is missing, and the agent hears of it at its next "
+    "connection"
 )
 MAX_DELAY = timedelta(hours=1)
 LEFT_TO_PEOPLE = (
@@ -73,7 +74,7 @@ class ErasureRecord:
         conditions = {
             **obstacles,
             UNSENT: not is_received,
-            WAITING: is_received and not request.confirmed,
+            WAITING.format(describe_other_date(request)): is_received and not request.confirmed,
             "the aggregator has not confirmed an earlier withdrawal": any(
                 upload.withdrawn and not (upload.confirmed or is_listed_by(request, upload)) for upload in holders
             ),
@@ -115,6 +116,13 @@ class ErasureRecord:
             "Copies that are left to people": self.left_to_people,
         }
         yield from (f"  {title}: {text}" for title, text in lines.items() if text)
+
+
+def describe_other_date(request: ErasureRequest) -> str:
+    """Return the aggregator's date, to follow the word "deadline", if it is later than this hospital's."""
+    if request.agreed <= request.deadline + MAX_DELAY:
+        return ""
+    return f" {request.agreed:%Y-%m-%d %H:%M}Z, which counts from the request's arrival, by the aggregator's clock"
 
 
 def unlisted_uploads(uploads: Sequence[Upload], requests: Sequence[ErasureRequest]) -> list[Upload]:

@@ -10,14 +10,15 @@ from agent.data.patient_record import Gap
 from agent.patient.answer import SPELLING_USED, Answer, PatientLookup
 from agent.patient.erasure_record import unlisted_uploads
 from agent.patient.exclusion import Exclusion, Person
-from agent.patient.request import OTHER_PERSON, UNKNOWN_ID, ErasureRequest
+from agent.patient.request import NO_DATE, OTHER_PERSON, UNKNOWN_ID, ErasureRequest
 from agent.patient.scheduling import own_bases, unknown_uploads
 from agent.transport.disclosure_ledger import timestamp
 from agent.uploads import Upload
 from datavector.data.patient_identity import id_keys
 from datavector.errors import DataError, UsageError
-from datavector.utils.clock import utc_now
 from datavector.wire.v1.exchange_pb2 import Account
+
+DEFAULT_WITHIN = timedelta(days=28)
 
 
 @dataclass(frozen=True)
@@ -26,14 +27,14 @@ class Order:
 
     Attributes:
         patients: the IDs.
-        within: the time to the deadline.
+        within: the time to the deadline. With None, an open erasure keeps its own, and a new one has DEFAULT_WITHIN.
         options: those of OTHER_PERSON and UNKNOWN_ID that are given.
         images: files of the only patient.
         repeats: the name of a request whose patients the state folder has forgotten, and who are these.
     """
 
     patients: Sequence[str]
-    within: timedelta
+    within: timedelta | None = None
     options: Sequence[str] = ()
     images: Sequence[Path] = ()
     repeats: str = ""
@@ -58,9 +59,9 @@ class Plan:
         self.people = set[Person]()
         self.image_count = 0
         self.unseen = list[int]()
-        deadline = (utc_now() + order.within).replace(microsecond=0)
         bases = own_bases(lookup.state.ledger, account)
-        new = ErasureRequest(name=secrets.token_hex(4), deadline=deadline, bases=bases, requested=timestamp())
+        new = ErasureRequest(name=secrets.token_hex(4), deadline=NO_DATE, bases=bases, requested=timestamp())
+        new.shorten(DEFAULT_WITHIN if order.within is None else order.within, account.now)
         self._request = self._find_repeated() or new
 
         earlier = {erasure.name for answer in self.answers if answer.is_erased for erasure in answer.erasures}
@@ -84,7 +85,8 @@ class Plan:
             new.results.update(upload.version for upload in unlisted if upload.version)
             self.requests.append(new)
         for request in self.requests:
-            request.deadline = min(request.deadline, deadline)
+            if order.within is not None:
+                request.shorten(order.within, account.now)
             request.options.update(order.options)
             lookup.record.erasures.add(request.name)
 

@@ -50,23 +50,16 @@ def keep_deadlines(agent: Agent) -> None:
     """End the models here whose deadline has come, and try once to send what the aggregator has not confirmed."""
     state = agent.state
     for request in read_erasures(state.ledger):
-        if utc_now() >= request.deadline:
-            begin_withdrawal(state, request)
+        if utc_now() >= request.deadline and not request.confirmed:
+            end_models(state)
         refit_deadline = max(request.deadline, datetime.fromisoformat(request.requested) + MIN_REFIT_PERIOD)
         if utc_now() > refit_deadline and not exists(state.last_fit):  # `patient erase` deletes that file
             PersonalisedFolder(state.personalised).delete_models(request.models, f"the deadline of {request} has come")
     pending = [request for request in read_erasures(state.ledger) if request.awaits_aggregator]
-    agent.withdrawal_replay.schedule_for({(request.name, request.deadline, request.withdrawn) for request in pending})
+    agent.withdrawal_replay.schedule_for({(request.name, request.deadline, request.received) for request in pending})
     if pending:
         with agent.client.single_attempts():
             repeat_withdrawals(agent)
-
-
-def begin_withdrawal(state: StateFolder, request: ErasureRequest) -> None:
-    """Record that a request's uploads are withdrawn, and end the models here that have them."""
-    if not request.withdrawn:
-        request.record_withdrawal(state.ledger)
-        end_models(state)
 
 
 def repeat_withdrawals(agent: Agent) -> None:
@@ -121,13 +114,13 @@ def follow_account(state: StateFolder, hospital: str, account: Account) -> bool:
     bases = own_bases(ledger, account)
     if ledger.recover_withdrawals(WithdrawalRecords.from_message(account), bases):
         end_models(state)
-    copies = {message.name: ErasureRequest.from_message(message) for message in account.erasures}
+    copies = {message.name: ErasureRequest.from_message(message, account.now) for message in account.erasures}
     # 1. Recover the requests that a restore has lost. The agent then uses no image until a person repeats them.
     recorded = {request.name for request in read_erasures(ledger)}
     recovered = [copy for name, copy in copies.items() if name not in recorded and copy.bases & bases]
     for copy in recovered:
         copy.record(ledger)
-        copy.record_receipt(ledger)
+        copy.record_receipt(ledger, copy.agreed)
     # 2. Note each request's progress. Until the aggregator has one, it takes in the uploads that the ledger lacks.
     vectors, results = unknown_uploads(ledger, account)
     is_complete = True
@@ -170,10 +163,11 @@ def _follow_request(state: StateFolder, hospital: str, request: ErasureRequest, 
     """Return whether the aggregator's `copy` of a request is up to date."""
     if copy is None or not copy.covers(request):
         return False
-    if not (request.received or request.confirmed):
-        request.record_receipt(state.ledger)
+    if not request.confirmed and (not request.received or copy.agreed < request.agreed):
+        request.record_receipt(state.ledger, copy.agreed)
     if copy.withdrawn and not request.confirmed:
-        begin_withdrawal(state, request)
+        if not request.withdrawn:
+            request.record_withdrawal(state.ledger)
         end_models(state, copy.revoked)
         with suppress(DiskFull):  # only a later change of name needs this record
             record_withdrawn(state, hospital, [vector_name(hospital, *vector) for vector in request.vectors])

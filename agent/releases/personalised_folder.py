@@ -15,6 +15,7 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 from pathlib import Path
 
+from agent.patient.request import overdue_vectors
 from agent.transport.disclosure_ledger import Ledger
 from datavector.errors import ReleaseError, TryAgain
 from datavector.release import CURRENT_LINK
@@ -69,7 +70,8 @@ class PersonalisedFolder:
     def delete_withdrawn(self, ledger: Ledger) -> bool:
         """Delete the personalised models that a withdrawal ends, and return whether there were any.
 
-        None is built while a withdrawal is in force, and `rejoin` calls this first. So no clock is needed.
+        None is built while a withdrawal is in force, and `rejoin` calls this first. An erasure's deadline ends them
+        even if the aggregator cannot be reached.
         """
 
         def is_withdrawn(folder: Path) -> bool:
@@ -78,7 +80,8 @@ class PersonalisedFolder:
             except ReleaseError, OSError:  # it is incomplete, and the agent may be writing it for another base model
                 return ledger.active_withdrawal("") is not None
             base = description["base"]["digest"]
-            has_withdrawn_network = (base, description["personalised"]["vector"]) in ledger.vectors(withdrawn=True)
+            ended = overdue_vectors(ledger).union(ledger.vectors(withdrawn=True))
+            has_withdrawn_network = (base, description["personalised"]["vector"]) in ended
             return has_withdrawn_network or ledger.active_withdrawal(base) is not None
 
         reason = "this hospital's contribution is withdrawn"

@@ -43,9 +43,13 @@ class Accounts:
         external = {version.name for version in self._resources.versions() if hospital not in version.hospitals}
         for erasure in erasures:
             earlier = stored.get(erasure.name)
-            request = _parse(hospital, erasure, received).combine(earlier)
+            request = _parse(hospital, erasure, received, earlier)
+            if erasure.withdrawn and not request.withdrawn_at:  # a restore has undone the withdrawal
+                in_force = {results.version for results in self._results(hospital)}
+                revoked = request.results & {*erasure.revoked_versions, *in_force} - external
+                request = request.model_copy(update={"withdrawn_at": utc_now(), "revoked": revoked})
             needs_no_model = not request.vectors and request.results <= external
-            is_due = bool(erasure.withdrawn) or needs_no_model or request.is_due(utc_now())
+            is_due = needs_no_model or request.is_due(utc_now())
             if request == earlier and (request.withdrawn_at or not is_due):
                 continue
             if len(glob(self._store.root, f"withdrawn/scheduled.{hospital}.*")) >= MAX_REVISIONS:
@@ -75,6 +79,7 @@ class Accounts:
             vectors=(_sent_vector(*vector) for vector in sorted(in_force)),
             results=self._results(hospital),
             base_digests=base_digests,
+            now=int(utc_now().timestamp()),
             restored=last_restore_ns(self._store),
         )
         return read_withdrawals(self._store.root, hospital).add_to(account)
@@ -108,7 +113,14 @@ class Accounts:
                 yield SentResults(base_digest=version.spec.base_model_ref, version=version.name)
 
 
-def _parse(hospital: str, erasure: Erasure, received: Collection[str]) -> ScheduledWithdrawal:
+def _parse(
+    hospital: str, erasure: Erasure, received: Collection[str], earlier: ScheduledWithdrawal | None
+) -> ScheduledWithdrawal:
+    """Combine a message with the `earlier` revisions of its request. A new one is dated by the aggregator's clock."""
+    now = int(utc_now().timestamp())
+    requested, deadline = erasure.requested, erasure.deadline
+    if erasure.HasField("within"):
+        requested, deadline = now, min(deadline, now + erasure.within)
     vectors = frozenset((vector.base_digest, f"sha256:{vector.sha256}") for vector in erasure.vectors)
     remedy = "use a matching version of the agent"
     if len(vectors) + len(erasure.results) + len(erasure.base_digests) > MAX_VECTORS_PER_WITHDRAWAL:
@@ -117,13 +129,13 @@ def _parse(hospital: str, erasure: Erasure, received: Collection[str]) -> Schedu
         return ScheduledWithdrawal(
             hospital=hospital,
             name=erasure.name,
-            requested_at=datetime.fromtimestamp(erasure.requested, UTC),
-            deadline=datetime.fromtimestamp(erasure.deadline, UTC),
+            requested_at=earlier.requested_at if earlier else datetime.fromtimestamp(requested, UTC),
+            deadline=datetime.fromtimestamp(deadline, UTC),
             bases=frozenset(erasure.base_digests),
             vectors=vectors,
             verified=frozenset(digest for _, digest in vectors if digest in received),
             results=frozenset(erasure.results),
-        )
+        ).combine(earlier)
     except (ValueError, OverflowError, OSError) as error:
         raise ProtocolError("an erasure has an invalid name, time or digest", remedy=remedy) from error
 

@@ -233,10 +233,11 @@ class WithdrawalName(_message.Message):
     def __init__(self, name: _Optional[str] = ..., base_digest: _Optional[str] = ...) -> None: ...
 
 class Erasure(_message.Message):
-    __slots__ = ("name", "requested", "deadline", "base_digests", "vectors", "results", "withdrawn", "revoked_versions")
+    __slots__ = ("name", "requested", "deadline", "within", "base_digests", "vectors", "results", "withdrawn", "revoked_versions")
     NAME_FIELD_NUMBER: _ClassVar[int]
     REQUESTED_FIELD_NUMBER: _ClassVar[int]
     DEADLINE_FIELD_NUMBER: _ClassVar[int]
+    WITHIN_FIELD_NUMBER: _ClassVar[int]
     BASE_DIGESTS_FIELD_NUMBER: _ClassVar[int]
     VECTORS_FIELD_NUMBER: _ClassVar[int]
     RESULTS_FIELD_NUMBER: _ClassVar[int]
@@ -245,20 +246,22 @@ class Erasure(_message.Message):
     name: str
     requested: int
     deadline: int
+    within: int
     base_digests: _containers.RepeatedScalarFieldContainer[str]
     vectors: _containers.RepeatedCompositeFieldContainer[SentVector]
     results: _containers.RepeatedScalarFieldContainer[str]
     withdrawn: int
     revoked_versions: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, name: _Optional[str] = ..., requested: _Optional[int] = ..., deadline: _Optional[int] = ..., base_digests: _Optional[_Iterable[str]] = ..., vectors: _Optional[_Iterable[_Union[SentVector, _Mapping]]] = ..., results: _Optional[_Iterable[str]] = ..., withdrawn: _Optional[int] = ..., revoked_versions: _Optional[_Iterable[str]] = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., requested: _Optional[int] = ..., deadline: _Optional[int] = ..., within: _Optional[int] = ..., base_digests: _Optional[_Iterable[str]] = ..., vectors: _Optional[_Iterable[_Union[SentVector, _Mapping]]] = ..., results: _Optional[_Iterable[str]] = ..., withdrawn: _Optional[int] = ..., revoked_versions: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Account(_message.Message):
-    __slots__ = ("erasures", "vectors", "results", "base_digests", "restored", "withdrawals", "rejoins")
+    __slots__ = ("erasures", "vectors", "results", "base_digests", "restored", "now", "withdrawals", "rejoins")
     ERASURES_FIELD_NUMBER: _ClassVar[int]
     VECTORS_FIELD_NUMBER: _ClassVar[int]
     RESULTS_FIELD_NUMBER: _ClassVar[int]
     BASE_DIGESTS_FIELD_NUMBER: _ClassVar[int]
     RESTORED_FIELD_NUMBER: _ClassVar[int]
+    NOW_FIELD_NUMBER: _ClassVar[int]
     WITHDRAWALS_FIELD_NUMBER: _ClassVar[int]
     REJOINS_FIELD_NUMBER: _ClassVar[int]
     erasures: _containers.RepeatedCompositeFieldContainer[Erasure]
@@ -266,9 +269,10 @@ class Account(_message.Message):
     results: _containers.RepeatedCompositeFieldContainer[SentResults]
     base_digests: _containers.RepeatedScalarFieldContainer[str]
     restored: int
+    now: int
     withdrawals: _containers.RepeatedCompositeFieldContainer[WithdrawalName]
     rejoins: _containers.RepeatedCompositeFieldContainer[WithdrawalName]
-    def __init__(self, erasures: _Optional[_Iterable[_Union[Erasure, _Mapping]]] = ..., vectors: _Optional[_Iterable[_Union[SentVector, _Mapping]]] = ..., results: _Optional[_Iterable[_Union[SentResults, _Mapping]]] = ..., base_digests: _Optional[_Iterable[str]] = ..., restored: _Optional[int] = ..., withdrawals: _Optional[_Iterable[_Union[WithdrawalName, _Mapping]]] = ..., rejoins: _Optional[_Iterable[_Union[WithdrawalName, _Mapping]]] = ...) -> None: ...
+    def __init__(self, erasures: _Optional[_Iterable[_Union[Erasure, _Mapping]]] = ..., vectors: _Optional[_Iterable[_Union[SentVector, _Mapping]]] = ..., results: _Optional[_Iterable[_Union[SentResults, _Mapping]]] = ..., base_digests: _Optional[_Iterable[str]] = ..., restored: _Optional[int] = ..., now: _Optional[int] = ..., withdrawals: _Optional[_Iterable[_Union[WithdrawalName, _Mapping]]] = ..., rejoins: _Optional[_Iterable[_Union[WithdrawalName, _Mapping]]] = ...) -> None: ...
 
 class SentResults(_message.Message):
     __slots__ = ("base_digest", "version")

@@ -1,6 +1,6 @@
 """The agent's random histories with `patient erase`, which may be killed, and with restores of the aggregator's store.
 
-- After a request's deadline and one contact, no vector or result that it lists is in force at the aggregator.
+- After the aggregator's date for a request and one contact, no vector or result that it lists is in force there.
 - `patient show` says "complete" only if the patient is in no such upload, and not in the hospital's own model.
 - In the end, each request is complete, and the agent contributes again.
 """
@@ -183,7 +183,7 @@ class ErasureHistory(History):
 
     def _contact(self, poll_and_erase, loop, **options):
         disturbances = self.disturbances
-        overdue = [request for request in read_erasures(self.state.ledger) if request.deadline < self.clock.now(UTC)]
+        overdue = [request for request in read_erasures(self.state.ledger) if request.agreed < self.clock.now(UTC)]
         poll_and_erase(loop, **options)
         is_calm = disturbances == self.disturbances and not self.troubles["full disk"]
         if loop._reply and is_calm and self.mode != "offline" and Activity.ERASURE not in loop._retries:

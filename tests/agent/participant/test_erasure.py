@@ -105,7 +105,9 @@ def erase(hospital, *patients, days=28, options=(), **fields):
     """Return the consequences that the command shows."""
     shown = []
     erase_patients(
-        hospital.agent.settings, Order(patients, days * DAY, options, **fields), lambda text: not shown.append(text)
+        hospital.agent.settings,
+        Order(patients, None if days is None else days * DAY, options, **fields),
+        lambda text: not shown.append(text),
     )
     return shown[0]
 
@@ -389,6 +391,36 @@ def test_each_request_has_its_own_list_and_a_repeat_only_shortens_it(members, re
     assert {vector.sha256 for vector in receiver.records.withdrawn_vectors("north")} == listed_digests(earlier)
 
 
+def test_repeat_without_within_keeps_the_deadline(alone, receiver):
+    patient = exclude(alone)
+    erase(alone, patient, days=90)
+    (before,) = requests(alone)
+    erase(alone, patient, days=None)
+    erase(alone, patient, days=100)
+    assert requests(alone) == [before]
+    assert read_scheduled(receiver.store.root)[0].deadline == before.agreed > datetime.now(UTC) + 89 * DAY
+
+
+@pytest.mark.parametrize("error", [-31, 31], ids=["behind", "ahead"])
+def test_hospitals_clock_neither_withdraws_nor_sets_the_date(members, receiver, monkeypatch, error):
+    north, _ = members
+    old = served(receiver)
+    days = [error]
+    for module in ("patient.request", "patient.scheduling", "patient.erasure_record", "transport.disclosure_ledger"):
+        monkeypatch.setattr(f"agent.{module}.utc_now", lambda: datetime.now(UTC) + days[0] * DAY)
+    erase(north, exclude(north))
+    days[0] += 31
+    for _ in range(2):
+        north.restart()
+        north.run(1)
+        receiver.reconcile()
+    (scheduled,) = read_scheduled(receiver.store.root)
+    assert (served(receiver).name, scheduled.withdrawn_at) == (old.name, None)
+    assert scheduled.deadline - scheduled.requested_at == 28 * DAY
+    assert scheduled.deadline == requests(north)[0].agreed
+    assert round((scheduled.deadline - datetime.now(UTC)) / DAY) == 28
+
+
 def test_finished_erasure_stays_complete_if_a_later_list_names_its_patient_again(alone):
     first = pick(alone)
     erase(alone, first, days=0)
@@ -656,18 +688,18 @@ def test_agent_that_has_lost_an_erasure_uses_no_image_until_it_is_repeated(membe
     assert stored_digests(receiver) > listed_digests(request)
 
 
-def test_restored_aggregator_gets_the_request_with_the_call_that_confirms_it(alone, receiver):
+def test_restored_aggregator_gets_the_request_with_the_call_that_confirms_it(alone, receiver, pass_days):
     erase(alone, pick(alone))
+    (before,) = read_scheduled(receiver.store.root)
+    pass_days(10)
     for path in receiver.store.root.glob("withdrawn/*"):
         path.unlink()
     marker = receiver.store.root / UNCONFIRMED_FOLDER / "north"
     marker.parent.mkdir()
     marker.touch()
     alone.run(2)
-    assert ([erasure.name for erasure in read_scheduled(receiver.store.root)], marker.exists()) == (
-        [requests(alone)[0].name],
-        False,
-    )
+    (after,) = read_scheduled(receiver.store.root)
+    assert (after.name, after.deadline, marker.exists()) == (requests(alone)[0].name, before.deadline, False)
 
 
 def test_aggregator_that_ignores_the_request_confirms_nothing(alone, monkeypatch):
@@ -864,7 +896,7 @@ def test_replay_under_another_name_confirms_nothing(alone, hospital, pass_days):
     renamed = alone.agent.settings.model_copy(update={"tls": hospital("south").agent.settings.tls})
     with runtime.open_agent(renamed) as agent:
         keep_deadlines(agent)
-    assert [(bool(request.withdrawn), request.confirmed) for request in requests(alone)] == [(True, "")]
+    assert [(bool(request.withdrawn), request.confirmed) for request in requests(alone)] == [(False, "")]
 
 
 def test_repeat_names_only_the_models_of_its_own_list(members, receiver, take_turns):
@@ -941,7 +973,7 @@ def test_outage_across_the_deadline_ends_the_personalised_model(members, pass_da
     pass_days(29)
     with outage():
         north.run(1)
-    assert [(bool(request.withdrawn), request.confirmed) for request in requests(north)] == [(True, "")]
+    assert [(bool(request.withdrawn), request.confirmed) for request in requests(north)] == [(False, "")]
     assert not north.agent.state.serves_personalised_model
     north.restart()
     north.run(1)

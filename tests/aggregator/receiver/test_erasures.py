@@ -5,6 +5,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from agent.patient.request import NO_DATE
 from agent.transport.upload import upload
 from aggregator.control.planning.erasures import HANDOVER
 from aggregator.resources.version import Phase
@@ -127,6 +128,17 @@ def test_deadline_can_only_be_shortened(federation):
     assert request(federation, withdrawn=1).withdrawn
 
 
+def test_aggregator_dates_a_new_request_and_its_repetition_extends_nothing(federation, wait):
+    fields = {"requested": 1, "deadline": int(NO_DATE.timestamp())}
+    vectors = request(federation, **fields).vectors
+    message = Erasure(name="b", vectors=vectors, within=86400, **fields)
+    first = federation.clients["north"].replay_withdrawals([message]).account
+    wait(DAY / 2)
+    assert federation.clients["north"].replay_withdrawals([message]).account.erasures == first.erasures
+    assert 0 <= first.now - first.erasures[1].requested < 3600
+    assert first.erasures[1].deadline == first.erasures[1].requested + 86400
+
+
 def test_request_lists_no_other_hospitals_vectors(federation):
     served = federation.receiver.release().name
     assert request(federation, 0 * DAY, sender="south").revoked_versions == []
@@ -160,4 +172,6 @@ def test_account_has_only_the_callers_uploads(federation):
     account = south.poll().account
     assert {(vector.base_digest, vector.sha256) for vector in account.vectors} == {*south.ledger.vectors()}
     assert (account.erasures, account.base_digests) == ([], [federation.base.digest])
-    assert south.describe().policies[0].account == account
+    described = south.describe().policies[0].account
+    described.now = account.now
+    assert described == account
