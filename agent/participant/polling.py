@@ -56,6 +56,7 @@ def poll_aggregator(
     agent.metrics.last_poll.set_to_current_time()
     logger.debug("release to evaluate: %s; revoked: %s", poll.version or "none", ", ".join(poll.revoked) or "none")
     act_on_revocations(agent, poll.revoked)
+    agent.client.complete_account(message.account)  # after the revocations, which a failed download must not delay
     ledger = agent.client.ledger
     # The account comes first: an erasure's withdrawal must not pass for one by the aggregator's team.
     lacks_erasure = poll.account is not None and not follow_account(agent.state, agent.client.hospital, poll.account)

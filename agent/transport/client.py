@@ -11,6 +11,7 @@ import time
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, suppress
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import ClassVar, Unpack
 
 import grpc
@@ -20,7 +21,7 @@ from google.protobuf.message import Message
 from agent.transport.connection import CertificateFiles, Connection, ConnectionOptions
 from agent.transport.disclosure_ledger import WITHDRAWALS, Disclosure, EntryKind, EntryState, Ledger
 from datavector.artifacts.base_model import BaseModelFolder
-from datavector.errors import ArtifactError, ProtocolError
+from datavector.errors import ArtifactError, ProtocolError, TryAgain
 from datavector.utils.console import ProgressCallback
 from datavector.utils.fs import atomic_write, fsync, sha256_file, translate_disk_full
 from datavector.utils.paths import is_file
@@ -34,6 +35,7 @@ from datavector.wire.names import (
 )
 from datavector.wire.upload_chunks import CHUNK_BYTES, require_fits
 from datavector.wire.v1.exchange_pb2 import (
+    Account,
     AgentLimits,
     BeginUploadReply,
     Chunk,
@@ -77,12 +79,35 @@ class Client(Connection):
     ) -> None:
         super().__init__(address, files, **options)
         self.ledger = ledger
+        self._earlier_erasures: dict[str, Account] = {}  # the last download, by its SHA-256
 
     # --- Read-only calls
 
     def describe(self) -> DescribeReply:
         """Return this hospital's name at the aggregator, and the aggregator's policies with their base models."""
-        return self.with_retries(lambda: self.unary("Describe", DescribeRequest(), DescribeReply))
+        reply = self.with_retries(lambda: self.unary("Describe", DescribeRequest(), DescribeReply))
+        for policy in reply.policies:
+            self.complete_account(policy.account)
+        return reply
+
+    def complete_account(self, account: Account) -> None:
+        """Add the erasures that are too many for a reply. They are downloaded only when they have changed.
+
+        Raises:
+            TryAgain: they have changed since the reply.
+        """
+        if not account.HasField("earlier_erasures"):
+            return
+        info = account.earlier_erasures
+        if info.sha256 not in self._earlier_erasures:
+            with TemporaryDirectory() as folder:
+                try:
+                    content = self.fetch(info, Path(folder) / "erasures").read_bytes()
+                except (ArtifactError, ProtocolError) as error:
+                    raise TryAgain("this hospital's erasures have just changed", remedy="try again") from error
+            self._earlier_erasures = {info.sha256: Account.FromString(content)}
+        account.erasures.extend(self._earlier_erasures[info.sha256].erasures)
+        account.ClearField("earlier_erasures")
 
     def poll(
         self,
@@ -161,7 +186,7 @@ class Client(Connection):
     ) -> Path:
         """Download one file to `target`, resuming a partial download, and return `target`.
 
-        Exactly one of `base_digest`, `weights_of` and `release` names the source.
+        One of `base_digest`, `weights_of` and `release` names the source, except for an account's file.
 
         Args:
             info: the file's name, size and checksum, as the aggregator announced them.
@@ -294,7 +319,9 @@ class Client(Connection):
         bases = sorted({*evaluated, *(base for base, _ in ledger.vectors())})
         request = WithdrawRequest(sent=vectors, results=results, only_sent=True, base_digests=bases, erasures=erasures)
         records.add_to(request)
-        return self._withdraw(EntryKind.WITHDRAWAL_REPLAY, "RepeatWithdrawal", request)
+        reply = self._withdraw(EntryKind.WITHDRAWAL_REPLAY, "RepeatWithdrawal", request)
+        self.complete_account(reply.account)
+        return reply
 
     def _withdraw(self, what: str, method: str, request: WithdrawRequest) -> WithdrawReply:
         with self._sending(what, request, base=request.base_digest):
@@ -354,13 +381,15 @@ class Client(Connection):
         base: str = "",
         version: str = "",
     ) -> AbstractContextManager[Disclosure]:
-        """Record the sending of a message or a file in the ledger. A message is recorded in full."""
+        """Record the sending of a message or a file in the ledger."""
         ledger = self._require_ledger(what)
         payload = None
         if message is not None:
             require_fits(message, f"the {message.DESCRIPTOR.name}")
             content = message.SerializeToString(deterministic=True)
             payload = MessageToDict(message)
+            if what == EntryKind.WITHDRAWAL_REPLAY:
+                payload = ledger.without_replayed(payload)
             bytes = len(content)
             sha256 = hashlib.sha256(content).hexdigest()
         to = f"{self.address} ({self.server_identity()})"

@@ -75,7 +75,7 @@ class Entry:
         base: digest of the base model, if the entry concerns one.
         version: name of the merged model, if the entry concerns one.
         payload: in a "sending" entry the complete protobuf message as JSON, or None for a vector. In a "decided" entry
-            the parameters of the decision, if it has any.
+            the parameters of the decision, if it has any. For a replay, see `Ledger.without_replayed`.
     """
 
     time: str
@@ -167,6 +167,21 @@ class Ledger:
             self.append(replace(sending.entry, time=timestamp(), state="unconfirmed", payload=None))
             raise
         self.append(replace(sending.entry, time=timestamp(), state=success_state, payload=None))
+
+    def without_replayed(self, message: Mapping[str, Any]) -> dict[str, Any]:
+        """Return a replay's payload. Of the items that earlier replays have recorded, it has only the numbers.
+
+        Each replay repeats all past withdrawals, so the ledger would otherwise grow with their square.
+        """
+        earlier = [entry.payload for entry in self.entries() if entry.what == EntryKind.WITHDRAWAL_REPLAY]
+        payload = dict(message)
+        for key in sorted(message.keys() & {"sent", "results", "erasures"}):
+            items = (item for replay in earlier if replay for item in replay.get(key, ()))
+            recorded = {json.dumps(item, sort_keys=True) for item in items}
+            payload[key] = [item for item in message[key] if json.dumps(item, sort_keys=True) not in recorded]
+            if count := len(message[key]) - len(payload[key]):
+                payload.setdefault("alsoAsRecordedEarlier", {})[key] = count
+        return payload
 
     def record_reply(self, sha256: str, *, accepted: bool) -> None:
         """Record the aggregator's reply to a message that was written to an offline bundle."""

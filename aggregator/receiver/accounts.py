@@ -5,8 +5,9 @@ The account confirms a request, and tells an agent that was restored from a back
 Tests: tests/aggregator/receiver/test_erasures.py.
 """
 
+import hashlib
 import logging
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 
@@ -20,11 +21,13 @@ from aggregator.store.scheduled_withdrawals import ScheduledWithdrawal, read_sch
 from datavector.errors import DiskFull, ProtocolError, QuotaExceeded
 from datavector.utils.log import LogFields
 from datavector.utils.paths import glob
-from datavector.wire.v1.exchange_pb2 import Account, Erasure, SentResults, SentVector
+from datavector.wire.v1.exchange_pb2 import Account, Erasure, FileInfo, SentResults, SentVector
 
 logger = logging.getLogger(__name__)
 
 MAX_REVISIONS = 30_000  # per hospital; a request has about three
+ERASURES_IN_ACCOUNT = 50  # every poll carries these; the earlier ones are a download
+EARLIER_ERASURES = "earlier-erasures"
 
 
 class Accounts:
@@ -74,8 +77,12 @@ class Accounts:
         in_force = self._vectors(hospital) - {
             (vector.base_digest, f"sha256:{vector.sha256}") for vector in self._resources.withdrawn_vectors(hospital)
         }
+        requests = self._requests(hospital)
+        earlier = _serialise_earlier(requests)
+        download = FileInfo(name=EARLIER_ERASURES, size=len(earlier), sha256=hashlib.sha256(earlier).hexdigest())
         account = Account(
-            erasures=map(_to_message, self._requests(hospital)),
+            erasures=map(_to_message, requests[-ERASURES_IN_ACCOUNT:]),
+            earlier_erasures=download if earlier else None,
             vectors=(_sent_vector(*vector) for vector in sorted(in_force)),
             results=self._results(hospital),
             base_digests=base_digests,
@@ -83,6 +90,10 @@ class Accounts:
             restored=last_restore_ns(self._store),
         )
         return read_withdrawals(self._store.root, hospital).add_to(account)
+
+    def earlier_erasures(self, hospital: str) -> bytes:
+        """Return the content of the download that a hospital's account refers to."""
+        return _serialise_earlier(self._requests(hospital))
 
     def revoked_with(self, hospital: str, results: Collection[str]) -> list[str]:
         """Return the versions that an erasure of the hospital's results on these versions would revoke."""
@@ -138,6 +149,10 @@ def _parse(
         ).combine(earlier)
     except (ValueError, OverflowError, OSError) as error:
         raise ProtocolError("an erasure has an invalid name, time or digest", remedy=remedy) from error
+
+
+def _serialise_earlier(requests: Sequence[ScheduledWithdrawal]) -> bytes:
+    return Account(erasures=map(_to_message, requests[:-ERASURES_IN_ACCOUNT])).SerializeToString(deterministic=True)
 
 
 def _to_message(request: ScheduledWithdrawal) -> Erasure:

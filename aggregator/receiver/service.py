@@ -20,7 +20,7 @@ from aggregator.control.planning.pins import require_pinnable
 from aggregator.control.planning.vector_index import VectorIndex
 from aggregator.control.status.policy_status import build_deny_list_condition
 from aggregator.receiver.access_log import LastSeen
-from aggregator.receiver.accounts import Accounts
+from aggregator.receiver.accounts import EARLIER_ERASURES, Accounts
 from aggregator.receiver.auth import Call, CallGate, GatedHandler, Handler, read_only_error
 from aggregator.receiver.evaluations import Evaluations
 from aggregator.receiver.metrics import Metrics
@@ -330,6 +330,11 @@ class Receiver:
     async def _fetch(self, request: FetchRequest, call: Call) -> None:
         if not call.hospital and request.WhichOneof("source") != "release":
             raise read_only_error()
+        if request.file == EARLIER_ERASURES and not request.WhichOneof("source"):
+            content = self._accounts.earlier_erasures(call.hospital)
+            for start in range(request.offset, len(content), CHUNK_BYTES):
+                await call.write(Chunk(data=content[start : start + CHUNK_BYTES]))
+            return
         path = await self._resolve_file(request)
         version_name = version_of(request.visit) or request.release
         if path.suffix in MODEL_FILE_SUFFIXES:

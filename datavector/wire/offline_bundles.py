@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from google.protobuf.message import Message
 
 from datavector.wire.names import PollResponse
-from datavector.wire.v1.exchange_pb2 import DescribeReleaseReply, DescribeReply, FetchRequest, FileInfo
+from datavector.wire.v1.exchange_pb2 import Account, DescribeReleaseReply, DescribeReply, FetchRequest, FileInfo
 
 # Request fields that may change between bundles without making it a different request:
 #   held        the releases (merged models) that the hospital has already downloaded
@@ -38,7 +38,9 @@ def referenced_files(reply: Message) -> Iterator[tuple[FetchRequest, FileInfo]]:
             for policy in reply.policies:
                 for file in policy.base_files:
                     yield FetchRequest(base_digest=policy.base_digest, file=file.name), file
+                yield from _account_files(policy.account)
         case PollResponse():
+            yield from _account_files(reply.account)
             # Up to two merged models: the one to evaluate, and the one to retrain from (`network`). A `version` is a
             # model's name, and `FetchRequest.visit` requests that model's weights.
             for version, weights in ((reply.version, reply.weights), (reply.network.version, reply.network.weights)):
@@ -49,3 +51,8 @@ def referenced_files(reply: Message) -> Iterator[tuple[FetchRequest, FileInfo]]:
         case DescribeReleaseReply():  # the files of a release folder: ONNX model, reports and signature
             for file in reply.files:
                 yield FetchRequest(release=reply.version, file=file.name), file
+
+
+def _account_files(account: Account) -> Iterator[tuple[FetchRequest, FileInfo]]:
+    if account.HasField("earlier_erasures"):
+        yield FetchRequest(file=account.earlier_erasures.name), account.earlier_erasures

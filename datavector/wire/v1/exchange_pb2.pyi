@@ -255,13 +255,14 @@ class Erasure(_message.Message):
     def __init__(self, name: _Optional[str] = ..., requested: _Optional[int] = ..., deadline: _Optional[int] = ..., within: _Optional[int] = ..., base_digests: _Optional[_Iterable[str]] = ..., vectors: _Optional[_Iterable[_Union[SentVector, _Mapping]]] = ..., results: _Optional[_Iterable[str]] = ..., withdrawn: _Optional[int] = ..., revoked_versions: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Account(_message.Message):
-    __slots__ = ("erasures", "vectors", "results", "base_digests", "restored", "now", "withdrawals", "rejoins")
+    __slots__ = ("erasures", "vectors", "results", "base_digests", "restored", "now", "earlier_erasures", "withdrawals", "rejoins")
     ERASURES_FIELD_NUMBER: _ClassVar[int]
     VECTORS_FIELD_NUMBER: _ClassVar[int]
     RESULTS_FIELD_NUMBER: _ClassVar[int]
     BASE_DIGESTS_FIELD_NUMBER: _ClassVar[int]
     RESTORED_FIELD_NUMBER: _ClassVar[int]
     NOW_FIELD_NUMBER: _ClassVar[int]
+    EARLIER_ERASURES_FIELD_NUMBER: _ClassVar[int]
     WITHDRAWALS_FIELD_NUMBER: _ClassVar[int]
     REJOINS_FIELD_NUMBER: _ClassVar[int]
     erasures: _containers.RepeatedCompositeFieldContainer[Erasure]
@@ -270,9 +271,10 @@ class Account(_message.Message):
     base_digests: _containers.RepeatedScalarFieldContainer[str]
     restored: int
     now: int
+    earlier_erasures: FileInfo
     withdrawals: _containers.RepeatedCompositeFieldContainer[WithdrawalName]
     rejoins: _containers.RepeatedCompositeFieldContainer[WithdrawalName]
-    def __init__(self, erasures: _Optional[_Iterable[_Union[Erasure, _Mapping]]] = ..., vectors: _Optional[_Iterable[_Union[SentVector, _Mapping]]] = ..., results: _Optional[_Iterable[_Union[SentResults, _Mapping]]] = ..., base_digests: _Optional[_Iterable[str]] = ..., restored: _Optional[int] = ..., now: _Optional[int] = ..., withdrawals: _Optional[_Iterable[_Union[WithdrawalName, _Mapping]]] = ..., rejoins: _Optional[_Iterable[_Union[WithdrawalName, _Mapping]]] = ...) -> None: ...
+    def __init__(self, erasures: _Optional[_Iterable[_Union[Erasure, _Mapping]]] = ..., vectors: _Optional[_Iterable[_Union[SentVector, _Mapping]]] = ..., results: _Optional[_Iterable[_Union[SentResults, _Mapping]]] = ..., base_digests: _Optional[_Iterable[str]] = ..., restored: _Optional[int] = ..., now: _Optional[int] = ..., earlier_erasures: _Optional[_Union[FileInfo, _Mapping]] = ..., withdrawals: _Optional[_Iterable[_Union[WithdrawalName, _Mapping]]] = ..., rejoins: _Optional[_Iterable[_Union[WithdrawalName, _Mapping]]] = ...) -> None: ...
 
 class SentResults(_message.Message):
     __slots__ = ("base_digest", "version")

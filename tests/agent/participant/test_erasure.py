@@ -20,6 +20,7 @@ from agent.data.patient_record import ErasureForgotten
 from agent.data.training_history import TrainingHistory
 from agent.identity import Identity
 from agent.participant import personalisation
+from agent.participant.polling import poll_aggregator
 from agent.patient.answer import PatientLookup, Verdict
 from agent.patient.erase import erase_patients
 from agent.patient.plan import Order
@@ -49,7 +50,7 @@ from datavector.errors import (
 from datavector.utils.disk_reserve import RESERVE_FILE
 from datavector.utils.fs import claim_folder
 from datavector.wire.poll_reply import RetrainingRequest
-from datavector.wire.v1.exchange_pb2 import Network
+from datavector.wire.v1.exchange_pb2 import Erasure, Network
 from tests.agent.participant.conftest import skip_retraining
 from tests.agent.participant.test_patient_show import add_patient, back_up, restore
 
@@ -688,6 +689,19 @@ def test_agent_that_has_lost_an_erasure_uses_no_image_until_it_is_repeated(membe
     assert stored_digests(receiver) > listed_digests(request)
 
 
+def test_restored_agent_finds_an_erasure_that_is_only_in_the_download(alone, monkeypatch):
+    monkeypatch.setattr("aggregator.receiver.accounts.ERASURES_IN_ACCOUNT", 1)
+    backup = back_up(alone.agent.state)
+    for _ in range(2):
+        erase(alone, pick(alone), days=0)
+    names = {request.name for request in requests(alone) if request.confirmed}
+    restore(alone.agent.state, backup)
+    poll_aggregator(alone.agent, "")
+    assert {request.name for request in requests(alone) if request.confirmed} == names
+    assert len(names) == 2
+    assert alone.agent.state.ledger.active_withdrawal(alone.agent.state.ledger.vectors()[0][0]) is None
+
+
 def test_restored_aggregator_gets_the_request_with_the_call_that_confirms_it(alone, receiver, pass_days):
     erase(alone, pick(alone))
     (before,) = read_scheduled(receiver.store.root)
@@ -990,8 +1004,11 @@ def test_agent_that_cannot_start_sends_the_request(alone, monkeypatch):
     assert requests(alone)[0].received
 
 
-def test_offline_hospital_replaces_its_uploads_first(members, make_a_trip, receiver, pass_days):
+def test_offline_hospital_replaces_its_uploads_first(members, make_a_trip, receiver, pass_days, monkeypatch):
     north, south = members
+    monkeypatch.setattr("aggregator.receiver.accounts.ERASURES_IN_ACCOUNT", 1)
+    later = Erasure(name="z", requested=2**32, base_digests=["sha256:" + 64 * "0"])  # of the hospital's other agent
+    north.agent.client.replay_withdrawals([later])  # it moves the next one into the download
     make_a_trip()
     patient = pick(north)
     with pytest.raises(DataVectorError, match="NOT confirmed"):

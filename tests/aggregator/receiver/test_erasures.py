@@ -8,10 +8,11 @@ import pytest
 from agent.patient.request import NO_DATE
 from agent.transport.upload import upload
 from aggregator.control.planning.erasures import HANDOVER
+from aggregator.receiver.accounts import ERASURES_IN_ACCOUNT
 from aggregator.resources.version import Phase
 from aggregator.store.backup import restore, save
 from aggregator.store.scheduled_withdrawals import read_scheduled
-from datavector.errors import NotReady, ProtocolError
+from datavector.errors import ArtifactError, NotReady, ProtocolError
 from datavector.utils.clock import DAY, utc_now
 from datavector.wire.v1.exchange_pb2 import Erasure, Network, SentVector
 from tests.aggregator.receiver.test_generations import HOSPITALS, Federation, base, start  # noqa: F401  fixtures
@@ -137,6 +138,28 @@ def test_aggregator_dates_a_new_request_and_its_repetition_extends_nothing(feder
     assert federation.clients["north"].replay_withdrawals([message]).account.erasures == first.erasures
     assert 0 <= first.now - first.erasures[1].requested < 3600
     assert first.erasures[1].deadline == first.erasures[1].requested + 86400
+
+
+def test_many_erasures_grow_neither_a_poll_nor_the_ledger_with_their_square(federation):
+    north = federation.clients["north"]
+    erasures = [
+        Erasure(name=f"n{number:03}", within=0, vectors=[SentVector(base_digest=federation.base.digest, sha256=digest)])
+        for number in range(3 * ERASURES_IN_ACCOUNT)
+        for digest in [f"{number:064}"]
+    ]
+    polls, ledgers = [], []
+    for count in range(ERASURES_IN_ACCOUNT, len(erasures) + 1, ERASURES_IN_ACCOUNT):
+        account = north.replay_withdrawals(erasures[:count]).account
+        assert sorted(erasure.name for erasure in account.erasures) == [erasure.name for erasure in erasures[:count]]
+        polls.append(north.poll().account.ByteSize())
+        ledgers.append(north.ledger.path.stat().st_size)
+    assert polls[2] == pytest.approx(polls[1], abs=4)
+    assert ledgers[2] - ledgers[1] == pytest.approx(ledgers[1] - ledgers[0], rel=0.01)
+    recorded = [item["name"] for entry in north.ledger.entries() for item in (entry.payload or {}).get("erasures", ())]
+    assert recorded == [erasure.name for erasure in erasures]
+    download = north.poll().account.earlier_erasures
+    with pytest.raises(ArtifactError):
+        federation.clients["south"].fetch(download, north.ledger.path.with_name("stolen"))
 
 
 def test_request_lists_no_other_hospitals_vectors(federation):
