@@ -1016,7 +1016,7 @@ def test_offline_hospital_replaces_its_uploads_first(members, make_a_trip, recei
     (request,) = requests(north)
     assert listed_digests(request) == stored_digests(receiver)
     assert "has NOT confirmed" in missing(north, patient)
-    for trip in range(6):
+    for trip in range(7):
         pass_days(trip / 2)
         make_a_trip()
         receiver.reconcile()

@@ -64,6 +64,8 @@ def replace_model(federation: Federation, old):
     federation.poll_and_train("west")  # the top-up
     for hospital, parent in {name: federation.start_model(name) for name in HOSPITALS}.items():
         upload(federation.clients[hospital], *federation.vector(hospital, parent))
+    federation.receiver.release()
+    federation.finish(*HOSPITALS)
     federation.clients["west"].poll(held=[old.name], serves=old.name)
     new = federation.receiver.release()
     assert new.is_served
