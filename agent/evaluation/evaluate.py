@@ -45,6 +45,7 @@ from datavector.release import (
 from datavector.release.lineage import read_description, results_by_class
 from datavector.release.personalised import is_personalised, release_of
 from datavector.release.signature import Trust
+from datavector.release.states import newest_state
 from datavector.training.device import choose_device
 from datavector.utils.console import format_count, print_line, progress, wide_console
 from datavector.utils.paths import is_dir
@@ -79,6 +80,7 @@ def evaluate(
     device = choose_device(settings.training.device)
     state = StateFolder(settings.state)
     model = Model.open(release, ca, use_gpu=settings.training.device != "cpu")
+    points = _operating_points(release, model)  # now: this state of the release may be gone after the inference
     classes = model.classes
     dataset = ImageDataset.read(data.path, replace(data.manifest_options(classes), subgroup_columns=by))
     for note in dataset.notes:
@@ -110,7 +112,7 @@ def evaluate(
         {RELEASE: logits},
         Prevalence.count(dataset.records, classes, "this hospital"),
         " ".join(caveats),
-        points=_operating_points(release, model),
+        points=points,
         is_ood=is_ood,
         key_images=key_images,
         explain=partial(compute_heatmap, model),
@@ -146,7 +148,7 @@ def _run_counterpart(model: Model, images: DecodedImages, settings: AgentSetting
     folder = PersonalisedFolder(StateFolder(settings.state).personalised)
     release = release_of(model.version)
     version = folder.served if model.version == release else release
-    path = folder.root / version
+    path = newest_state(folder.root / version)
     if version == model.version or release_of(version) != release or not is_dir(path):
         return None
     counterpart = Model.open(path, None, use_gpu=settings.training.device != "cpu")

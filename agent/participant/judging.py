@@ -5,11 +5,10 @@ The aggregator offers a release for evaluation only once, so this task downloads
 
 import shutil
 from dataclasses import replace
-from functools import partial
 
 from agent.consent.guard import ConsentGuard
 from agent.consent.roster import ALL_SPLITS
-from agent.releases.download import download_release
+from agent.releases.download import ReleaseDownload
 from agent.releases.judgements import is_judged, judge, mark_judged
 from agent.releases.revocation import held_releases
 from agent.runtime import Agent
@@ -27,10 +26,8 @@ def judge_served_release(agent: Agent, inputs: TrainingInputs, guard: ConsentGua
     is_unneeded = agent.settings.offline_dir and not held_releases(state)
     if is_unneeded or not len(inputs.images.subset(split)):
         return
-    describe = partial(agent.client.describe_release, inputs.policy.name)
-    folder_of = partial(safe_join, state.evaluation_folder)
     try:
-        release = describe()
+        release = agent.client.describe_release(inputs.policy.name)
         if not release.files or is_judged(state, release.version, records):
             return
         permitted = guard.permit(ALL_SPLITS).images
@@ -38,7 +35,8 @@ def judge_served_release(agent: Agent, inputs: TrainingInputs, guard: ConsentGua
             mark_judged(state, release.version, records)
             return
         # Like the weights of an evaluation, it is never served, and so needs no signature.
-        download = download_release(agent, release, describe, folder_of, verify=lambda _: None)
+        download = ReleaseDownload(release, safe_join(state.evaluation_folder, release.version))
+        download.fetch(agent, verify=lambda _: None)
     except NotReady:  # there is no release, or it has not arrived in an offline bundle
         return
     download.replace_folder()

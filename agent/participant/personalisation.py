@@ -20,7 +20,7 @@ from agent.data.training_history import delivered_vectors, has_complete_history
 from agent.participant.phases import Participating, Phase, StandingBy
 from agent.patient.request import is_listed
 from agent.releases.confirmation import write_confirmation
-from agent.releases.download import ReleaseDownload, download_release, verify_download
+from agent.releases.download import ReleaseDownload, verify_download
 from agent.releases.judgements import WAY_BACK, judge
 from agent.releases.page_header import update_page_header
 from agent.releases.personalised_folder import PersonalisedFolder
@@ -43,6 +43,7 @@ from datavector.release.lineage import is_interim, read_description, thresholds
 from datavector.release.personalised import is_personalised
 from datavector.release.rejections import read_rejection
 from datavector.release.schema import ReleaseInfo
+from datavector.release.states import delete_replaced_states, is_linked, newest_state
 from datavector.utils.digest_cache import cached_sha256
 from datavector.utils.fs import canonical_json, write_json
 from datavector.utils.paths import is_dir
@@ -101,13 +102,14 @@ def follow_served_release(agent: Agent, phase: Phase, policy: str) -> None:
         message = f"{folder.current}: nothing is served, because {release.name} is rejected: {rejection}; {WAY_BACK}"
         agent.status.update("personalised model", message, logging.WARNING)
         return
-    if version != folder.served:
+    if not is_linked(folder.current, version):
         if not _is_still_served(agent, policy, release.name):
             return
         folder.switch_to(version)
         end_models(state)  # if `datavector withdraw` has run during the fit, delete the model that was just installed
         if not agent.settings.offline_dir:
             write_confirmation(folder.root)
+    delete_replaced_states(folder.root / release.name)
     # The header of the hospital's HTML evaluation report depends on which model the hospital serves. Refresh the header
     # even if that model is unchanged, because an evaluation may have rewritten the report.
     update_page_header(state)
@@ -127,18 +129,12 @@ def _require_signing_key(state: StateFolder) -> None:
 
 
 def _download(agent: Agent, policy: str) -> Path:
-    describe = partial(agent.client.describe_release, policy)
-    folder_of = partial(safe_join, agent.state.personalised)
-    release = describe()
-    download = ReleaseDownload(release, folder_of(release.version))
+    release = agent.client.describe_release(policy)
+    download = ReleaseDownload(release, safe_join(agent.state.personalised, release.version))
     if not download.is_installed():
-        verify = partial(verify_download, ca=agent.settings.tls.ca, report=logger.debug)
-        download = download_release(agent, release, describe, folder_of, verify)
-        if is_dir(download.folder):
-            download.update_folder()
-        else:
-            download.replace_folder()
-    return download.folder
+        download.fetch(agent, partial(verify_download, ca=agent.settings.tls.ca, report=logger.debug))
+        download.install()
+    return newest_state(download.folder)
 
 
 def _is_still_served(agent: Agent, policy: str, release: str) -> bool:
@@ -167,7 +163,7 @@ def _choose_model(agent: Agent, phase: Phase, release: Path) -> tuple[str, str]:
     if not isinstance(phase, Participating):
         return release.name, "the agent has yet to read its images, or to deliver its vector"
     last = LastFit.read(agent.state)
-    is_installed = last.version.startswith(release.name) and is_dir(release.with_name(last.version))
+    is_installed = last.version.startswith(release.name) and is_dir(agent.state.personalised / last.version)
     # The agent now works with another base model than the one that `release` was built on, so it cannot personalise
     # `release`. Keep the result of an earlier fit if there is one.
     if description["base"]["digest"] != phase.inputs.base.digest:

@@ -8,9 +8,10 @@ from pathlib import Path
 
 from agent.releases.revoked_versions import forget_revoked
 from agent.runtime import Agent, policy_name
-from agent.transport.client import Client, is_up_to_date, safe_join
-from datavector.errors import ArtifactError, NotFound, ProtocolError, ReleaseError, TryAgain
+from agent.transport.client import is_up_to_date, safe_join
+from datavector.errors import NotFound, ReleaseError
 from datavector.release import CHECKSUMS_FILE, SIGNATURE_FILE
+from datavector.release.states import new_state, newest_state
 from datavector.utils.console import progress
 from datavector.utils.fs import fsync, link_or_copy
 from datavector.utils.paths import exists, is_file
@@ -18,46 +19,8 @@ from datavector.wire.v1.exchange_pb2 import DescribeReleaseReply, FileInfo
 
 logger = logging.getLogger(__name__)
 
-MAX_ATTEMPTS = 30  # all hospitals evaluate a new release at about the same time
-SIGNING_SECONDS = 1.0  # longer than the aggregator takes to sign a release again after updating its reports
-
-# One of these changes whenever a release does. They are replaced last and in this order, because a server reloads when
-# the signature changes or, if it verifies none, the checksums.
-UPDATE_MARKERS = (CHECKSUMS_FILE, SIGNATURE_FILE)
-
 Verify = Callable[[Path], None]
 """Raises DataVectorError if a release folder fails verification."""
-
-
-def download_release(
-    agent: Agent,
-    release: DescribeReleaseReply,
-    describe: Callable[[], DescribeReleaseReply],
-    folder_of: Callable[[str], Path],
-    verify: Verify,
-) -> ReleaseDownload:
-    """Download and verify a release, or what has taken its place meanwhile. The caller installs it.
-
-    A release's reports are rewritten whenever a hospital has evaluated it, and signed a moment later. So wrong
-    checksums are an error only if the aggregator still describes the release as before.
-
-    Args:
-        describe: asks the aggregator for that description again.
-        folder_of: returns the folder for a version.
-    """
-    for _ in range(MAX_ATTEMPTS):
-        download = ReleaseDownload(release, folder_of(release.version))
-        try:
-            download.fetch(agent.client, verify)
-            forget_revoked(agent.state, release.version)
-            return download
-        except ArtifactError, NotFound, ProtocolError:
-            agent.stop.wait(SIGNING_SECONDS)
-            release = describe()
-            if release == download.release:
-                raise
-            logger.debug("the aggregator has just updated this release; fetching it again")
-    raise TryAgain(f"the aggregator keeps updating {release.version}", remedy="fetch it again later")
 
 
 def describe_release(
@@ -85,7 +48,7 @@ def verify_download(release: Path, ca: Path | None, report: Callable[[str], None
     """Verify a release as `datavector verify` does. `ca=None` skips the signer check.
 
     Args:
-        report: gets a line for each check, if all have passed. Failed ones are only in the error, which may be a race.
+        report: gets a line for each check, if all have passed. Failed ones are only in the error.
     """
     from datavector.release.verify import verify_release
 
@@ -114,28 +77,31 @@ class ReleaseDownload:
 
     def is_installed(self) -> bool:
         """Whether the folder is up to date. The model is not read."""
-        return all(self._has(file) for file in self.release.files if file.name in UPDATE_MARKERS)
+        return all(
+            self._installed(file) for file in self.release.files if file.name in (CHECKSUMS_FILE, SIGNATURE_FILE)
+        )
 
     def _reuse_installed_files(self) -> None:
         """Stage the files that have not changed, so that `fetch` skips them."""
         for file in self.release.files:
             staged = safe_join(self._staging, file.name)
-            if not exists(staged) and self._has(file):
-                link_or_copy(safe_join(self.folder, file.name), staged)
+            if not exists(staged) and (installed := self._installed(file)):
+                link_or_copy(installed, staged)
 
-    def fetch(self, client: Client, verify: Verify) -> None:
+    def fetch(self, agent: Agent, verify: Verify) -> None:
         """Complete the staging folder, resuming if possible, and verify it."""
         self._reuse_installed_files()
         version = self.release.version
         targets = {safe_join(self._staging, file.name): file for file in self.release.files}
         with progress(f"release {version}") as on_progress:
-            # Small files first: the reports may be rewritten while the model is still downloading.
+            # Small files first: of a state that is replaced meanwhile, the aggregator soon has only the model.
             for target in sorted(targets, key=lambda path: targets[path].size):
-                client.fetch(targets[target], target, release=version, on_progress=on_progress)
+                agent.client.fetch(targets[target], target, release=version, on_progress=on_progress)
         for path in self._staging.rglob("*"):
             if is_file(path) and path not in targets:  # left by an interrupted download of another version
                 path.unlink()
         verify(self._staging)
+        forget_revoked(agent.state, version)
 
     def replace_folder(self) -> None:
         """Install the fetched release instead of whichever the folder has."""
@@ -147,15 +113,14 @@ class ReleaseDownload:
         fsync(self.folder.parent)
         shutil.rmtree(old, ignore_errors=True)
 
-    def update_folder(self) -> None:
-        """Install the changed files of the same version. A server would take a missing folder for a revocation."""
-        changed = {file.name for file in self.release.files if not self._has(file)}
-        for name in [*changed.difference(UPDATE_MARKERS), *(name for name in UPDATE_MARKERS if name in changed)]:
-            target = safe_join(self.folder, name)
-            target.parent.mkdir(parents=True, exist_ok=True)
-            safe_join(self._staging, name).replace(target)
-        fsync(self.folder)
-        shutil.rmtree(self._staging)
+    def install(self) -> None:
+        """Install the fetched release as the newest state of its version, beside those that may be in use."""
+        if not exists(newest_state(self.folder)):
+            self.replace_folder()
+            return
+        with new_state(self.folder) as state:
+            self._staging.rename(state)
 
-    def _has(self, file: FileInfo) -> bool:
-        return is_up_to_date(safe_join(self.folder, file.name), file)
+    def _installed(self, file: FileInfo) -> Path | None:
+        path = safe_join(newest_state(self.folder), file.name)
+        return path if is_up_to_date(path, file) else None

@@ -3,10 +3,9 @@
 import logging
 from collections.abc import Sequence
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
 
-from agent.releases.download import Verify, describe_release, download_release
+from agent.releases.download import ReleaseDownload, Verify, describe_release
 from agent.releases.fetched import find_rejection, register_release, versions_in
 from agent.releases.revocation import ask_what_has_ended
 from agent.runtime import open_agent
@@ -43,10 +42,11 @@ def fetch_release(
     with open_agent(settings, patience_seconds=FETCH_RETRY_SECONDS, reading=True) as agent:
         installed = [*versions_in([output]).values()]
         ask_what_has_ended(agent, installed, output)
-        describe = partial(describe_release, agent, installed, newest=newest)
-        if version is not None:
-            describe = partial(agent.client.describe_version, version)
-        download = download_release(agent, describe(), describe, lambda _: output, verify)
+        if version is None:
+            download = ReleaseDownload(describe_release(agent, installed, newest=newest), output)
+        else:
+            download = ReleaseDownload(agent.client.describe_version(version), output)
+        download.fetch(agent, verify)
         download.replace_folder()
     version = download.release.version
     print_line(f"{output}: {version}")

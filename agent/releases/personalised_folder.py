@@ -1,7 +1,7 @@
 """The folder `personalised` in an agent's state folder, which `serve` follows.
 
     current             a link to the model to serve: one of the next two; absent while the release is rejected
-    RELEASE/            the aggregator's served release
+    RELEASE/            the aggregator's served release; see datavector.release.states for its later states
     RELEASE.DIGEST/     the personalised model
     rejected/           the releases that this hospital must not serve: see datavector.release.rejections
     signer.crt          the certificate of the agent's signing key
@@ -22,7 +22,8 @@ from datavector.release import CURRENT_LINK
 from datavector.release.lineage import read_description
 from datavector.release.personalised import is_personalised, release_of
 from datavector.release.rejections import REJECTED_FOLDER
-from datavector.utils.fs import locked, replace_symlink
+from datavector.release.states import link_newest_state, newest_state, version_in
+from datavector.utils.fs import locked
 from datavector.utils.paths import glob, is_dir
 
 logger = logging.getLogger(__name__)
@@ -45,27 +46,27 @@ class PersonalisedFolder:
 
     def releases(self) -> set[str]:
         """The aggregator's versions of which anything is here."""
-        return {release_of(_version_in(folder)) for folder in self._folders()}
+        return {release_of(version_in(folder.name)) for folder in self._folders()}
 
     def switch_to(self, version: str) -> None:
         """Serve a complete model, and delete all others but its release."""
         with locked(self._lock):
-            if not is_dir(self.root / version):
+            if not is_dir(newest_state(self.root / version)):
                 raise TryAgain(f"{version} was removed meanwhile", remedy="the next release takes its place")
-            replace_symlink(self.current, version)
-        self._delete(lambda folder: folder.name not in (version, release_of(version)))
+            link_newest_state(self.current, version)
+        self._delete(lambda folder: version_in(folder.name) not in (version, release_of(version)))
 
     def serve_nothing(self, rejected: str) -> None:
         """Remove `current`, and delete all models but the rejected release, which would only be downloaded again."""
         with locked(self._lock):
             self.current.unlink(missing_ok=True)
-        self._delete(lambda folder: folder.name != rejected)
+        self._delete(lambda folder: version_in(folder.name) != rejected)
 
     def delete_revoked(self, releases: Collection[str]) -> None:
-        self._delete(lambda folder: release_of(_version_in(folder)) in releases, "its release is revoked")
+        self._delete(lambda folder: release_of(version_in(folder.name)) in releases, "its release is revoked")
 
     def delete_models(self, versions: Collection[str], reason: str) -> None:
-        self._delete(lambda folder: _version_in(folder) in versions, reason)
+        self._delete(lambda folder: version_in(folder.name) in versions, reason)
 
     def delete_withdrawn(self, ledger: Ledger) -> bool:
         """Delete the personalised models that a withdrawal ends, and return whether there were any.
@@ -85,7 +86,7 @@ class PersonalisedFolder:
             return has_withdrawn_network or ledger.active_withdrawal(base) is not None
 
         reason = "this hospital's contribution is withdrawn"
-        return self._delete(lambda folder: is_personalised(_version_in(folder)) and is_withdrawn(folder), reason)
+        return self._delete(lambda folder: is_personalised(version_in(folder.name)) and is_withdrawn(folder), reason)
 
     def _folders(self) -> list[Path]:
         with suppress(PermissionError):  # a client may run beside another user's agent
@@ -97,13 +98,8 @@ class PersonalisedFolder:
         folders = [*filter(is_due, self._folders())]
         for folder in folders:
             with locked(self._lock):  # or the link could just have moved to a successor
-                if folder.name == self.served:
+                if (served := self.served) and self.current.resolve().is_relative_to(folder.resolve()):
                     self.current.unlink()
-                    logger.warning("%s is no longer served, and is deleted: %s", folder.name, reason)
+                    logger.warning("%s is no longer served, and is deleted: %s", served, reason)
                 shutil.rmtree(folder, ignore_errors=True)  # the next poll deletes any remains
         return bool(folders)
-
-
-def _version_in(folder: Path) -> str:
-    """An incomplete model's folder is hidden, as in .VERSION.partial."""
-    return folder.stem.removeprefix(".") if folder.name.startswith(".") else folder.name

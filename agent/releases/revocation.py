@@ -23,6 +23,7 @@ from agent.transport.offline_client import OfflineClient
 from datavector.errors import DataVectorError, UnreadableData
 from datavector.release import CURRENT_LINK
 from datavector.release.personalised import SIGNER_FILE
+from datavector.release.states import delete_release
 from datavector.utils.paths import is_file
 from datavector.wire.v1.exchange_pb2 import PolicyInfo
 
@@ -77,7 +78,8 @@ def _delete_from_served_folder(folder: Path, revoked: Collection[str]) -> None:
         PersonalisedFolder(folder).delete_revoked(revoked)
     elif version in revoked:
         current.unlink()
-        shutil.rmtree(current.with_name(version), ignore_errors=True)  # the watcher's next poll deletes any remains
+        with suppress(OSError):  # the watcher's next poll deletes any remains
+            delete_release(current.with_name(version))
         logger.warning("%s is removed: %s %s", current, version, REVOKED)
 
 

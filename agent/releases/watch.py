@@ -14,7 +14,7 @@ from pathlib import Path
 from threading import Event
 
 from agent.releases.confirmation import is_stale, was_ever_confirmed, write_confirmation
-from agent.releases.download import ReleaseDownload, Verify, describe_release, download_release, staging_folder
+from agent.releases.download import ReleaseDownload, Verify, describe_release
 from agent.releases.fetched import find_rejection, linked_version
 from agent.releases.personalised_folder import PersonalisedFolder
 from agent.releases.revocation import ask_what_has_ended
@@ -26,7 +26,8 @@ from agent.transport.client import Client, safe_join
 from datavector.errors import CertificateError, DataVectorError, Denied, Interrupted, NotReady, TryAgain, UsageError
 from datavector.release import CURRENT_LINK, DEFAULT_MAX_STALE_DAYS
 from datavector.release.personalised import SIGNER_FILE
-from datavector.utils.fs import claim_folder, replace_symlink
+from datavector.release.states import delete_replaced_states, is_linked, link_newest_state, version_in
+from datavector.utils.fs import claim_folder
 from datavector.utils.log import configure_logging
 from datavector.utils.paths import is_dir, is_file
 from datavector.utils.prometheus import serve_metrics
@@ -126,7 +127,7 @@ def _ends_watch(error: DataVectorError, output: Path) -> bool:
 def _poll(agent: Agent, output: Path, verify: Verify, triton: Triton | None, *, newest: bool) -> bool:
     """Remove `current` if its release is revoked, and move it to a newer release if there is one.
 
-    A release also changes under the same name, as when an evaluation moves its thresholds.
+    A release also gets new states under the same name, as when an evaluation changes its report.
 
     Returns:
         Whether a release was installed or updated, in which case the next poll is due immediately.
@@ -134,10 +135,9 @@ def _poll(agent: Agent, output: Path, verify: Verify, triton: Triton | None, *, 
     current = output / CURRENT_LINK
     _remove_revoked(agent, agent.client, current, triton)
     installed = linked_version(current)
-    describe = partial(describe_release, agent, [installed] if installed else [], newest=newest)
     release = None
     try:
-        release = describe(allow_none=True)
+        release = describe_release(agent, [installed] if installed else [], newest=newest, allow_none=True)
         agent.status.clear("offer")
     except NotReady as error:  # as after a restore of the aggregator: the installed release stays valid
         agent.status.update("offer", f"no release is offered: {error}")
@@ -147,31 +147,27 @@ def _poll(agent: Agent, output: Path, verify: Verify, triton: Triton | None, *, 
     _delete_releases_except(output, installed, offered)
     if release is None or not offered:
         return False
-    folder_of = partial(safe_join, output)
+    download = ReleaseDownload(release, safe_join(output, offered))
     is_rejected = _is_rejected(agent, offered)  # it is downloaded all the same, so that a server can name it
     if is_rejected:
         current.unlink(missing_ok=True)
-    if (offered == installed or is_rejected) and ReleaseDownload(release, folder_of(offered)).is_installed():
+    if (is_rejected or is_linked(current, offered)) and download.is_installed():
+        delete_replaced_states(download.folder)
         return False
     try:
         with _polling_revocations(agent, current, triton):
-            download = download_release(agent, release, describe, folder_of, verify)
+            download.fetch(agent, verify)
     except Interrupted:
         raise
     except DataVectorError as error:
         raise TryAgain(f"{offered} is not taken: {error.message}", remedy=error.remedy) from error
-    offered = download.release.version
-    if _is_rejected(agent, offered):
-        download.replace_folder()
-        return True
-    if offered != installed:
-        download.replace_folder()
-        replace_symlink(current, offered)
-        logger.info("%s: %s", current, offered)
-    elif current.is_symlink():  # not revoked meanwhile
-        download.update_folder()
-        logger.info("%s: %s is updated", current, offered)
-    _delete_releases_except(output, linked_version(current))
+    is_rejected = _is_rejected(agent, offered)
+    if is_rejected or offered != installed or current.is_symlink():  # not revoked meanwhile
+        download.install()
+        if not is_rejected:
+            link_newest_state(current, offered)
+            logger.info("%s: %s%s", current, offered, " is updated" if offered == installed else "")
+    _delete_releases_except(output, offered if is_rejected else linked_version(current))
     return True
 
 
@@ -244,8 +240,7 @@ def _is_rejected(agent: Agent, version: str) -> bool:
 
 def _delete_releases_except(output: Path, *versions: str) -> None:
     """Delete all complete and partial releases in `output`, except those of `versions`."""
-    partial_names = [staging_folder(output / version).name for version in versions if version]
-    protected = {MODELS, "lost+found", *versions, *partial_names}
+    protected = {MODELS, "lost+found", *filter(None, versions)}
     for path in output.iterdir():
-        if is_dir(path) and not path.is_symlink() and path.name not in protected:
+        if is_dir(path) and not path.is_symlink() and version_in(path.name) not in protected:
             shutil.rmtree(path)

@@ -201,7 +201,9 @@ class Client(Connection):
         if is_up_to_date(target, info):
             logger.debug("%s is already up to date", target)
             return target
-        request = FetchRequest(base_digest=base_digest, visit=weights_of, release=release, file=info.name)
+        request = FetchRequest(
+            base_digest=base_digest, visit=weights_of, release=release, sha256=info.sha256, file=info.name
+        )
         target.parent.mkdir(parents=True, exist_ok=True)
         partial = target.with_name(f".{target.name}.{info.sha256[:16]}.part")
         # If a resumed download has the wrong checksum, try once more from the start.

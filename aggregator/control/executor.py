@@ -5,7 +5,7 @@ release. Next, `publishing` signs the release when its version is saved as Ready
 """
 
 import logging
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from datetime import datetime
 
@@ -26,7 +26,6 @@ from aggregator.control.planning.actions import (
     StopJob,
     WakeAt,
 )
-from aggregator.control.planning.versions import parse_evaluation
 from aggregator.control.publishing import finalise_release
 from aggregator.control.registry import Registry
 from aggregator.resources.common import Resource
@@ -37,8 +36,6 @@ from aggregator.resources.version import ModelVersion, Phase
 from aggregator.store.files import Store
 from aggregator.store.restore_hold import RestoreHold
 from datavector.errors import ApiConflict
-from datavector.pki.certificate import load_chain_and_key
-from datavector.release.write import update_evaluation
 
 logger = logging.getLogger(__name__)
 
@@ -76,7 +73,7 @@ def execute_action(
             on_event(created, "Created", f"merging the vectors of {', '.join(version.hospitals)}")
         case SaveStatus(resource, is_silent):
             if isinstance(resource, ModelVersion):
-                resource = _finalise_release(resource, files, registry)
+                resource = files.finalise_release(resource, _policy_of(resource, registry))
                 if resource.status.phase is Phase.READY:  # record it before clients can download it
                     files.record_releases([resource])
             registry.save(resource)
@@ -91,8 +88,8 @@ def execute_action(
         case RecordReleases(versions):
             files.record_releases(versions)
         case RecordEvaluations(name):
-            version = files.record_evaluations(_require_version(registry, name))
-            registry.save(_finalise_release(version, files, registry))
+            version = _require_version(registry, name)
+            registry.save(files.record_evaluations(version, _policy_of(version, registry)))
         case RunJob(name):
             version = _require_version(registry, name)
             files.write_version(version)
@@ -130,8 +127,12 @@ def _update_events(previous: UpdateStatus | None, update: UpdateStatus | None) -
     yield "UpdateStep" if update.is_running else end_reason, f"update {update.number} {update.progress}"
 
 
-def _finalise_release(version: ModelVersion, files: StoreFiles, registry: Registry) -> ModelVersion:
-    return files.finalise_release(version, registry.by_name(MergePolicy).get(version.spec.policy_ref))
+def _policy_of(version: ModelVersion, registry: Registry) -> MergePolicy | None:
+    return registry.by_name(MergePolicy).get(version.spec.policy_ref)
+
+
+def _about(policy: MergePolicy | None) -> Mapping[str, str] | None:
+    return policy.spec.about.stated() if policy else None
 
 
 def _require_version(registry: Registry, name: str) -> ModelVersion:
@@ -153,7 +154,7 @@ class StoreFiles:
 
     def finalise_release(self, version: ModelVersion, policy: MergePolicy | None) -> ModelVersion:
         """Write the policy's model card fields into a Ready version's release, and sign the release."""
-        return finalise_release(version, self.store, policy.spec.about.stated() if policy else None)
+        return finalise_release(version, self.store, _about(policy))
 
     def record_releases(self, versions: Iterable[ModelVersion]) -> None:
         """Add versions to the store's record of all merges."""
@@ -162,18 +163,13 @@ class StoreFiles:
             if version.spec.backbone_id not in recorded:
                 self.store.record_release(version.spec.backbone_id, version.added_vectors)
 
-    def record_evaluations(self, version: ModelVersion) -> ModelVersion:
-        """Write all evaluation results so far into a version's release, and return the version with their scores."""
+    def record_evaluations(self, version: ModelVersion, policy: MergePolicy | None) -> ModelVersion:
+        """Publish all evaluation results so far in a version's release, and return the version with their scores."""
         self.store.delete_withdrawn_evaluations(version.name)
-        if self.store.signing:  # fail early: a release that cannot be signed again must not be modified
-            load_chain_and_key(self.store.signing.certificate, self.store.signing.key)
         left_out = RestoreHold.read(self.store).left_out(version)
         stored = self.store.load_evaluations(version.name)
         evaluations = {hospital: results for hospital, results in stored.items() if hospital not in left_out}
-        original = (self.store.report(version.name) or {}).get("evaluation")
-        contributors = frozenset(source.hospital for source in version.sources)
-        evaluation = update_evaluation(self.store.release(version.name), evaluations, contributors, original)
-        return version.with_status(evaluation=parse_evaluation(evaluation))
+        return finalise_release(version, self.store, _about(policy), evaluations)
 
     def delete_version(self, name: str, version: ModelVersion | None) -> None:
         self.store.delete_version(name)

@@ -1,4 +1,4 @@
-"""Publishes releases in the store: signs them, and links each policy's name to its served release.
+"""Publishes releases in the store: builds and signs their states, and links each policy's name to its served one.
 
 The `executor` calls `finalise_release` when it saves a Ready version, and the `reconciler` calls `publish_releases` at
 the end of each round. Next, a server's `datavector.apps.serving.release_watcher` sees the changed link and loads the
@@ -7,77 +7,99 @@ model. A server without access to the store first downloads the release from the
 Tests: tests/aggregator/embedded/test_reconciler.py, tests/aggregator/embedded/test_restore.py.
 """
 
-import json
 import logging
-from base64 import b64decode
 from collections.abc import Collection, Mapping
-from pathlib import Path
 
+from aggregator.control.planning.versions import parse_evaluation
 from aggregator.resources.version import ModelVersion, Phase, served_by_policy
 from aggregator.store.files import Store
 from aggregator.store.restore_hold import RestoreHold
 from datavector.errors import DataVectorError, ReleaseError
-from datavector.release import CHECKSUMS_FILE, SIGNATURE_FILE
-from datavector.release.checksums import read_checksums
+from datavector.evaluation.patient_counts import PatientEvaluation
+from datavector.release import SIGNATURE_FILE
+from datavector.release.lineage import read_description
+from datavector.release.schema import ReleaseInfo
 from datavector.release.signature import write_signature
-from datavector.release.write import MUTABLE_FILES, update_reports
-from datavector.utils.fs import sha256_file
+from datavector.release.states import delete_replaced_states, new_state, states_folder
+from datavector.release.write import with_results, write_state
+from datavector.utils.paths import is_file
 
 logger = logging.getLogger(__name__)
 
 
-def finalise_release(version: ModelVersion, store: Store, about: Mapping[str, str] | None = None) -> ModelVersion:
-    """Regenerate the reports in a Ready version's release, and sign the release if a key is configured.
-
-    The returned version records the digest of the release's immutable files. A release is signed again after each
-    evaluation, but only if that digest is unchanged; otherwise ReleaseError is raised. An attacker with write access
-    to the store therefore cannot get a different model signed. A version that is not Ready is returned unchanged.
+def finalise_release(
+    version: ModelVersion,
+    store: Store,
+    about: Mapping[str, str] | None = None,
+    results: Mapping[str, PatientEvaluation] | None = None,
+) -> ModelVersion:
+    """Give a Ready version's release a new state, unless the newest one is up to date.
 
     Args:
         about: The model card fields from the policy; None keeps those that the release has.
+        results: All evaluation results, by hospital; None keeps those that the release has.
+
+    Returns:
+        The version, with the scores of `results` and the digest of the release's immutable files.
     """
     if version.status.phase is not Phase.READY:
         return version
-    folder = store.release(version.name)
-    files = update_reports(folder, about, is_interim=version.status.is_interim)  # so that no tampered text gets signed
-    if version.status.release_digest not in ("", files.immutable_digest):
-        raise ReleaseError(
-            f"{folder} was altered since it became Ready, and is not signed again",
-            remedy="find out who can write to the store; do not use this release. If the disk is at fault, remove the "
-            f"folders {folder} and {store.version(version.name)}: both are rebuilt",
-        )
-    if store.signing:
-        write_signature(folder, files.digests, certificate=store.signing.certificate, key=store.signing.key)
-    return version.with_status(release_digest=files.immutable_digest)
+    stored = read_description(store.release(version.name))
+    description = stored.copy()
+    if results is not None:
+        original = (store.report(version.name) or {}).get("evaluation")
+        description = with_results(stored, results, frozenset(source.hospital for source in version.sources), original)
+        version = version.with_status(evaluation=parse_evaluation(description["evaluation"]))
+    if about is not None:
+        description["about"] = dict(about)
+    # The state that ends this mark fixes the model's decisions. A status from before a kill cannot bring it back.
+    description["interim"] = version.status.is_interim and stored.get("interim", True)
+    if description == stored and version.status.release_digest and _is_published(version, store):
+        return version
+    return version.with_status(release_digest=_publish_state(version, store, description))
+
+
+def _publish_state(version: ModelVersion, store: Store, description: ReleaseInfo) -> str:
+    """Build a state, sign it if a key is configured, and return the digest of its immutable files.
+
+    ReleaseError is raised if that digest is not the recorded one. An attacker with write access to the store therefore
+    cannot get a different model signed.
+    """
+    home = store.release_home(version.name)
+    with new_state(home) as state:
+        files = write_state(state, store.release(version.name), description)
+        if version.status.release_digest not in ("", files.immutable_digest):
+            raise ReleaseError(
+                f"{store.release(version.name)} was altered since it became Ready, and is not signed again",
+                remedy="find out who can write to the store; do not use this release. If the disk is at fault, remove "
+                f"the folders {home}, {states_folder(home)} and {store.version(version.name)}: all are rebuilt",
+            )
+        if store.signing:
+            write_signature(state, files.digests, certificate=store.signing.certificate, key=store.signing.key)
+    return files.immutable_digest
 
 
 def publish_releases(versions: Collection[ModelVersion], store: Store, hold: RestoreHold) -> None:
     """Point the symlink `releases/<policy>` at each policy's served version, and remove it if there is none.
 
-    Releases that were built before a signing key was configured are signed first, and so are those that a backup or a
-    snapshot caught while being rewritten. A version that `hold` withholds gets no symlink.
+    A release first gets a new state if it lacks a signature, or comes from a backup or an older DataVector.
+    A version that `hold` withholds gets no symlink.
     """
     complete = store.releases()
     for version in versions:
         is_released = version.status.phase is Phase.READY and version.name in complete
-        if is_released and not _is_finalised(store.release(version.name), signed=store.signing is not None):
+        if is_released and not _is_published(version, store):
             try:
                 finalise_release(version, store)
             except (DataVectorError, OSError) as error:  # the symlinks must be set regardless
                 logger.error("%s is not signed: %s", version.name, error)
     served = served_by_policy(versions)
     store.link_releases({policy: version.name for policy, version in served.items() if not hold.awaited(version)})
+    for name in complete:
+        delete_replaced_states(store.release_home(name))
 
 
-def _is_finalised(release: Path, *, signed: bool) -> bool:
-    """Whether a release's pages match its checksums and, if `signed`, its signature is of these checksums."""
-    try:
-        checksums = read_checksums(release)
-        if any(sha256_file(release / name) != checksums[name] for name in MUTABLE_FILES & checksums.keys()):
-            return False
-        if not signed:
-            return True
-        statement = b64decode(json.loads((release / SIGNATURE_FILE).read_bytes())["dsseEnvelope"]["payload"])
-    except ReleaseError, OSError, ValueError, KeyError, TypeError:
-        return False
-    return checksums[CHECKSUMS_FILE].encode() in statement
+def _is_published(version: ModelVersion, store: Store) -> bool:
+    """Whether the newest state is one that `_publish_state` has built, and has a signature if a key is configured."""
+    state = store.release(version.name)
+    return state != store.release_home(version.name) and (store.signing is None or is_file(state / SIGNATURE_FILE))

@@ -17,7 +17,6 @@ import shutil
 from base64 import b64decode, b64encode
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
-from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import groupby
 from operator import attrgetter
@@ -33,7 +32,7 @@ from aggregator.receiver.access_log import AccessLogEntry
 from aggregator.receiver.auth import WRITTEN_AT_KEY, Call, CallGate, GatedHandler, Handler
 from aggregator.settings import ReceiverSettings
 from aggregator.store.files import Store
-from datavector.errors import DataVectorError, DiskFull, OtherVersion, ProtocolError, ReleaseError, Replaced, TryAgain
+from datavector.errors import DataVectorError, DiskFull, OtherVersion, ProtocolError, Replaced, TryAgain
 from datavector.pki.certificate import parse_certificate
 from datavector.pki.sealed_bundle import (
     Bundle,
@@ -44,8 +43,6 @@ from datavector.pki.sealed_bundle import (
     try_load_certificates,
     write_bundle,
 )
-from datavector.release import SIGNATURE_FILE
-from datavector.release.signature import read_signature
 from datavector.utils.fs import translate_disk_full, write_json
 from datavector.utils.paths import glob, is_dir, is_file
 from datavector.wire.error_status import error_trailers, refusal_from_trailers
@@ -53,7 +50,7 @@ from datavector.wire.names import POLL, SUBMIT_EVALUATION, PollRequest
 from datavector.wire.offline_bundles import referenced_files, request_digest
 from datavector.wire.upload_chunks import CHUNK_BYTES
 from datavector.wire.v1 import exchange_pb2
-from datavector.wire.v1.exchange_pb2 import Chunk, DescribeReleaseReply, DescribeRequest, FetchRequest, Part, Refusal
+from datavector.wire.v1.exchange_pb2 import Chunk, DescribeRequest, FetchRequest, Part, Refusal
 
 logger = logging.getLogger(__name__)
 
@@ -186,7 +183,7 @@ class BundleProcessor:
             recipient_key=bundle.reply_to,
             reply_to=key.public_key(),
         ) as append_part:
-            writer = _ReplyWriter(bundle.certificate, written_at, append_part, dispatch, self._is_signature_current)
+            writer = _ReplyWriter(bundle.certificate, written_at, append_part, dispatch)
             if bundle.recipient_key_digest and not is_readable:
                 append_part(Part(refusal=LOST_KEY_REJECTION).SerializeToString())
             call_keys = await self._replay_calls(parts, writer, hospital, state)
@@ -221,15 +218,6 @@ class BundleProcessor:
             for _ in messages:  # skip unread messages without blocking the event loop
                 await asyncio.sleep(0)
         return call_keys
-
-    def _is_signature_current(self, release: DescribeReleaseReply) -> bool:
-        """Return False while a release's reports have been rewritten but not signed again."""
-        digests = {file.name: file.sha256 for file in release.files}
-        if digests.pop(SIGNATURE_FILE, None) is None:  # this aggregator does not sign releases
-            return True
-        with suppress(ReleaseError):
-            return read_signature(self._store.release(release.version), self._settings.tls.ca) == digests
-        return False
 
     def _advance_state(self, bundle: Bundle, hospital: str) -> _ExchangeState:
         """Record the number of a bundle, allocate the number of its reply, and return the new state.
@@ -293,7 +281,6 @@ class _ReplyWriter:
         written_at: The Unix time at which the hospital wrote the calls, or 0 for default queries.
         append_part: Encrypts a serialized `Part` and appends it to the reply bundle.
         dispatch: Runs one call, and returns its reply, or None if it is rejected.
-        is_signature_current: Returns False for a release that is being rewritten.
         skipped_digests: The SHA-256 of files that the hospital has, or that are in the reply bundle already.
     """
 
@@ -301,7 +288,6 @@ class _ReplyWriter:
     written_at: int
     append_part: Callable[[bytes], None]
     dispatch: Callable[[_ReplayContext], Awaitable[Message | None]]
-    is_signature_current: Callable[[DescribeReleaseReply], bool]
     skipped_digests: set[str] = field(default_factory=set)
 
     async def replay(self, method: str, call_id: str, messages: Iterator[bytes]) -> tuple[Message | None, Part]:
@@ -315,17 +301,10 @@ class _ReplyWriter:
         return reply, part
 
     async def answer_query(self, method: str, call_id: str, request: bytes) -> None:
-        """Append a query's reply and the files that it refers to. Retry if those files change in between."""
-        for attempt in range(1, MAX_QUERY_ATTEMPTS + 1):
+        """Append a query's reply and the files that it refers to. Retry if their model is revoked in between."""
+        for _attempt in range(MAX_QUERY_ATTEMPTS):
             reply, _ = await self.replay(method, call_id, iter([request]))
-            if reply is None:
-                return
-            awaits_signature = (
-                attempt < MAX_QUERY_ATTEMPTS
-                and isinstance(reply, DescribeReleaseReply)
-                and not self.is_signature_current(reply)
-            )
-            if not awaits_signature and await self._attach_files(reply):
+            if reply is None or await self._attach_files(reply):
                 return
             await asyncio.sleep(QUERY_RETRY_SECONDS)
 

@@ -69,6 +69,7 @@ from datavector.errors import (
     UsageError,
 )
 from datavector.pki.certificate import AGGREGATOR, CertificateReport
+from datavector.release.states import list_states
 from datavector.status.certificate_expiry import CertificateExpiry
 from datavector.utils.digest_cache import cached_sha256
 from datavector.utils.paths import exists, glob, is_file
@@ -322,7 +323,9 @@ class Receiver:
 
     async def _release_reply(self, version: ModelVersion) -> DescribeReleaseReply:
         try:
-            files = await _describe_files(self._release_files(version.name))
+            files = await _describe_files(
+                _release_files(self.store.release(self._require_available(version.name).name))
+            )
         except FileNotFoundError:
             raise NotReady(f"{version.name!r} has just been revoked", remedy="try again") from None
         return DescribeReleaseReply(version=version.name, files=files)
@@ -365,7 +368,7 @@ class Receiver:
                     paths.append(detector[0])
                 files = {path.name: path for path in paths}
             case "release":
-                files = self._release_files(request.release)
+                files = await self._requested_state(request)
             case _:
                 files = {}
         path = files.get(request.file)
@@ -373,11 +376,14 @@ class Receiver:
             raise NotFound(f"the requested model has no file {request.file!r}", remedy="fetch one of its listed files")
         return path
 
-    def _release_files(self, version_name: str) -> dict[str, Path]:
-        """Return the files of a Ready version's release, by relative path."""
-        folder = self.store.release(self._require_available(version_name).name)
-        paths = sorted(path for path in folder.rglob("*") if is_file(path) and not path.name.startswith("."))
-        return {path.relative_to(folder).as_posix(): path for path in paths}
+    async def _requested_state(self, request: FetchRequest) -> dict[str, Path]:
+        """Return the files of the state that a download has begun with, if it says so, and else of the newest."""
+        for state in list_states(self.store.release_home(self._require_available(request.release).name)):
+            with suppress(FileNotFoundError, KeyError):  # an older state may just have been deleted
+                files = _release_files(state)
+                if not request.sha256 or request.sha256 == await asyncio.to_thread(cached_sha256, files[request.file]):
+                    return files
+        return {}
 
     def _require_available(self, version_name: str) -> ModelVersion:
         """Return a version whose weights and release may be given out. Raises NotReady for any other."""
@@ -791,6 +797,10 @@ def _describe_last_vector(hospital: str, view: PolicyView) -> VectorInfo | None:
 def _base_files(base: BaseModelFolder) -> dict[str, Path]:
     """Return the files of a base model that hospitals may download, by name."""
     return {name: base.path / name for name in DISTRIBUTED_FILES}
+
+
+def _release_files(state: Path) -> dict[str, Path]:
+    return {path.relative_to(state).as_posix(): path for path in sorted(state.rglob("[!.]*")) if is_file(path)}
 
 
 async def _describe_files(files: dict[str, Path]) -> list[FileInfo]:

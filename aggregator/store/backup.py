@@ -45,6 +45,7 @@ from aggregator.store.backup_layout import (
     is_under,
     list_backups,
     list_blob_sizes,
+    locate,
     parse_backup_time,
     referenced_digests,
     walk_store,
@@ -254,7 +255,7 @@ class BackupRepository:
         locks: dict[str, Lock] = {}  # by digest, so that identical files are uploaded once
 
         def upload_file(path: str, attempts_left: int = MAX_UPLOAD_PASSES) -> FileEntry | None:
-            with suppress(FileNotFoundError), (root / path).open("rb") as file:
+            with suppress(FileNotFoundError), locate(root, path).open("rb") as file:
                 stat = os.fstat(file.fileno())
                 mode = stat.st_mode & 0o777
                 previous = previous_files.get(path)
@@ -621,8 +622,8 @@ def _changed_file_digests(root: Path, backed_up: Mapping[str, FileEntry]) -> set
     with suppress(OSError):
         for path in _consented_paths(root):
             with suppress(OSError):
-                if path not in backed_up or backed_up[path].mtime_ns != (root / path).stat().st_mtime_ns:
-                    digests.add(sha256_file(root / path))
+                if path not in backed_up or backed_up[path].mtime_ns != locate(root, path).stat().st_mtime_ns:
+                    digests.add(sha256_file(locate(root, path)))
     return digests
 
 

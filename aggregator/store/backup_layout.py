@@ -29,7 +29,9 @@ from aggregator.store.files import (
     UNCONFIRMED_FOLDER,
 )
 from datavector.errors import TryAgain, UsageError
+from datavector.release.states import list_homes, newest_state
 from datavector.utils.fs import reject_newer_format
+from datavector.utils.paths import is_file
 
 MANIFEST_FORMAT = "datavector-backup/1"
 BACKUP_NAME_FORMAT = "%Y%m%dT%H%M%SZ"
@@ -133,13 +135,17 @@ def walk_store(root: Path) -> Iterator[str]:
     """Yield the relative paths of the files to back up, skipping symlinks and hidden or transient files.
 
     Folders are listed alphabetically, so a vector in `blobs` is found before its origin in `inbox`.
+    Of a release, only the newest state is backed up, under the paths of its first: see `locate`.
     """
+    for home in sorted(list_homes(root / "releases")):
+        state = newest_state(home)
+        yield from (f"releases/{home.name}/{path.relative_to(state)}" for path in state.rglob("[!.]*") if is_file(path))
     for folder, subfolders, file_names in os.walk(root, onerror=_raise_unless_deleted):
         relative_folder = Path(folder).relative_to(root)
         subfolders[:] = [
             name
             for name in sorted(subfolders)
-            if not name.startswith(".") and not is_under(str(relative_folder / name), TRANSIENT_PATHS)
+            if not name.startswith(".") and not is_under(str(relative_folder / name), (*TRANSIENT_PATHS, "releases"))
         ]
         for name in file_names:
             if name.startswith(".") and name != STORE_MARKER:
@@ -147,6 +153,17 @@ def walk_store(root: Path) -> Iterator[str]:
             path = str(relative_folder / name)
             if not (is_under(path, TRANSIENT_PATHS) or path.startswith(REGISTRY_FILE) or (root / path).is_symlink()):
                 yield path
+
+
+def locate(root: Path, path: str) -> Path:
+    """Return the file that a path of `walk_store` stands for now.
+
+    A backup can thus mix two states of a release. That is harmless: the pages are rendered again after a restore.
+    """
+    match path.split("/", 2):
+        case ["releases", version, name]:
+            return newest_state(root / "releases" / version) / name
+    return root / path
 
 
 def _raise_unless_deleted(error: OSError) -> None:

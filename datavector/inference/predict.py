@@ -66,6 +66,7 @@ from datavector.release.lineage import (
     thresholds,
 )
 from datavector.release.signature import Trust, read_signature
+from datavector.release.states import resolve_link
 
 Thresholds = Mapping[str, Mapping[str, float]]
 
@@ -130,6 +131,7 @@ class Model:
             use_gpu: if False, run on the CPU.
             on_fallback: see `Runtime`.
         """
+        release = resolve_link(release)
         digests = read_checksums(release) if ca is None else read_signature(release, ca)
         release_metadata = _read_metadata(release, digests)  # rejects a newer format
         # In one expression, so that the file's bytes are freed early.

@@ -28,6 +28,7 @@ from datavector.release.lineage import read_description
 from datavector.release.personalised import PRIVACY_WARNING
 from datavector.release.schema import ReleaseInfo
 from datavector.release.signature import Trust, trust_in
+from datavector.release.states import resolve_link
 from datavector.release.triton_model import copy_for_triton
 from datavector.release.verify import verify_release
 from datavector.utils.fs import atomic_write, is_empty_folder, user_path
@@ -59,7 +60,7 @@ def export_release(
     Raises:
         DataVectorError: the release does not verify, or the file cannot be at that path.
     """
-    return export_trusted(user_path(release), user_path(file), trust_in(ca, signer, unsigned=unsigned))
+    return export_trusted(resolve_link(user_path(release)), user_path(file), trust_in(ca, signer, unsigned=unsigned))
 
 
 def export_trusted(folder: Path, output: Path, trust: Trust | None) -> list[str]:

@@ -21,10 +21,10 @@ from datavector.release.personalised import log_factors, personalised_version
 from datavector.release.pooled_results import evaluate_reference_set
 from datavector.release.schema import ClassResults, ReleaseInfo
 from datavector.release.triton_model import with_ood_output
-from datavector.release.write import fsync_tree, save_model, write_probes
+from datavector.release.write import save_model, write_probes
 from datavector.templates import render
 from datavector.utils.console import format_list
-from datavector.utils.fs import canonical_json, translate_disk_full, write_json
+from datavector.utils.fs import canonical_json, fsync_tree, translate_disk_full, write_json
 
 RELEASE_CARD_FILE = "RELEASE_CARD.md"
 

@@ -5,20 +5,21 @@ from pathlib import Path
 from datavector.errors import ReleaseError
 from datavector.release import CONFIRMATION_FILE, CURRENT_LINK, MODEL_FILE
 from datavector.release.personalised import PERSONALISED_FOLDER, SIGNER_FILE
+from datavector.release.states import resolve_link
 from datavector.utils.paths import exists, is_file
 
 
 def find_release(path: Path) -> Path:
-    """Return the link for such a folder, and any other path as it is."""
+    """Return the state of a release that such a folder, or any link, leads to now; any other path as it is."""
     folder = find_followed_folder(path)
     if not _is_maintained(folder):
-        return path
+        return resolve_link(path)
     if not exists(folder / CURRENT_LINK):
         raise ReleaseError(
             f"{folder} has no model: none has arrived yet, or it was revoked, or this hospital has rejected it",
             remedy="see the log of the agent, or of `release fetch --watch`, which brings the next one",
         )
-    return folder / CURRENT_LINK
+    return resolve_link(folder / CURRENT_LINK)
 
 
 def find_followed_folder(path: Path) -> Path:

@@ -34,6 +34,7 @@ from datavector.release.graph.subgraph import serialise
 from datavector.release.lineage import model_metadata, read_description
 from datavector.release.schema import ReleaseInfo
 from datavector.release.signature import Signers, Trust, is_signed_by_agent, read_signature
+from datavector.release.states import resolve_link
 
 
 @dataclass(frozen=True)
@@ -70,6 +71,7 @@ def verify_release(path: Path, ca: Trust | None = None) -> VerificationReport:
     Raises:
         ReleaseError: `SHA256SUMS` is missing or malformed. Other faults of the release are returned as failed checks.
     """
+    path = resolve_link(path)
     listed = read_checksums(path)
     actual = hash_files(path)
     differences = Differences.between(listed, actual)

@@ -223,6 +223,12 @@ def fsync(path: Path) -> None:
         os.close(descriptor)
 
 
+def fsync_tree(folder: Path) -> None:
+    for path in sorted(folder.rglob("*"), reverse=True):
+        fsync(path)
+    fsync(folder)
+
+
 def replace_symlink(link: Path, target: str) -> None:
     """Atomically create or repoint a symbolic link."""
     temporary = link.with_name(f".{link.name}.new")

@@ -50,7 +50,7 @@ def referenced_files(reply: Message) -> Iterator[tuple[FetchRequest, FileInfo]]:
                 yield FetchRequest(visit=reply.version, file=reply.detector.file.name), reply.detector.file
         case DescribeReleaseReply():  # the files of a release folder: ONNX model, reports and signature
             for file in reply.files:
-                yield FetchRequest(release=reply.version, file=file.name), file
+                yield FetchRequest(release=reply.version, file=file.name, sha256=file.sha256), file
 
 
 def _account_files(account: Account) -> Iterator[tuple[FetchRequest, FileInfo]]:

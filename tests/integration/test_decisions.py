@@ -18,10 +18,10 @@ from datavector.evaluation.patient_ids import PatientIds
 from datavector.labels import multilabel_classes
 from datavector.release.formats import with_released_keys
 from datavector.release.lineage import read_description
-from datavector.release.write import update_evaluation, update_reports
 from tests.agent.evaluation.sample_settings import make_settings
 from tests.datavector.inference.edited_releases import notice_bright
 from tests.datavector.release.pages.page_checks import text_of
+from tests.datavector.release.rewrite import rewrite
 from tests.datavector.release.samples import CLASSES, FINDINGS, release_of
 
 DECISIONS = ("positive", "indeterminate", "negative", "refused")
@@ -70,7 +70,7 @@ def test_pages_count_the_decisions_of_predict(tiny_release, tmp_path, labels, ca
         hospitals[name] = PatientEvaluation(counts, patient_ids=PatientIds.ALL)
     description = read_description(release) | {"hasOodDetector": True, "about": {"critical": labels[-1].upper()}}
     (release / "release.json").write_text(json.dumps(with_released_keys(description)))
-    update_evaluation(release, hospitals, frozenset(hospitals))
+    rewrite(release, hospitals)
     after = evaluate(release, settings, **options)
     assert after.decision_summary()[0] == "warn", "the labels are unrelated to the images"
 
@@ -102,7 +102,7 @@ def test_pages_count_the_decisions_of_predict(tiny_release, tmp_path, labels, ca
 def arguments(tiny_release, tmp_path):
     """A release with an intended use, an image that it classifies, and one that it refuses."""
     release = notice_bright(tiny_release, tmp_path / "model")
-    update_reports(release, {"purpose": "Only for drawings."})
+    rewrite(release, about={"purpose": "Only for drawings."})
     for colour in ("black", "white"):
         Image.new("RGB", (8, 8), colour).save(tmp_path / f"{colour}.png")
     return [release, tmp_path / "black.png", tmp_path / "white.png"]

@@ -192,7 +192,7 @@ class TwoYears:
         served = self._release()["version"]
         self._stop(hospital)
         assert served in self.consortium.run(hospital, "withdraw", "--yes").succeed()
-        self.until(lambda: not (self.store / "releases" / served).exists(), "the revocation")
+        self.until(lambda: not list((self.store / "releases").glob(f"*{served}*")), "the revocation")
         self.until(lambda: self.status().update.version != served, "the status, which follows the revocation")
 
     # --- The truth

@@ -113,7 +113,8 @@ def evaluate(state: PolicyState, update: UpdateStatus, now: datetime) -> Step:
     contributors = set(model.hospitals)
     has_enough = len(contributors & delivered) >= state.policy.spec.trigger.min_hospitals
     deadline = _deadline(state, update, now)
-    if not has_enough and contributors.intersection(update.awaited_hospitals or ()):
+    # An agent that has never polled for this policy works for another one of the same base model.
+    if not has_enough and contributors.intersection(update.awaited_hospitals or (), state.agents):
         deadline = max(deadline, discard_future(update.step_started_at, now) + MAX_WAIT_FOR_ENOUGH)
         if contributors & delivered:  # without any, the model would make no decisions, so haste gains nothing
             deadline = _in_time_for_erasures(state, update, deadline, now)

@@ -37,14 +37,14 @@ from datavector.release.graph.gpu_check import GpuFailed
 from datavector.release.personalised import SIGNER_FILE
 from datavector.release.rejections import REJECTED_FOLDER, read_rejection
 from datavector.release.signature import Trust
+from datavector.release.states import home_of, list_homes, newest_state
 from datavector.status.overview import OVERVIEW_FILE, read_default_model
-from datavector.utils.paths import exists, glob, is_dir, is_file
+from datavector.utils.paths import exists, is_dir, is_file
 
 logger = logging.getLogger(__name__)
 
 POLL_SECONDS = 0.5
 RELOAD_RETRY_SECONDS = 30  # a release that failed to load is tried again after this, or as soon as it changes
-MAX_HANDOVER_ATTEMPTS = 5
 RELEASES_OF_STORE = "releases"  # the folder in an aggregator's store
 EXPECTED_LAYOUT = (
     f"expected there: {MODEL_FILE}, the link {CURRENT_LINK} of `datavector release fetch --watch`, "
@@ -54,7 +54,7 @@ EXPECTED_LAYOUT = (
 
 
 class ReleaseSnapshot(NamedTuple):
-    """A release folder with modification times, to detect changes such as new thresholds after an evaluation.
+    """A release folder with modification times, to detect that another release has taken its place.
 
     The release's time is that of its signature, or else of its checksums, which are written after the other files.
     """
@@ -125,8 +125,8 @@ class ReleaseWatcher:
             if self._needs_loading(link, release):
                 await self._load(link, release, models)
             with suppress(OSError):
-                if self._has_ended(link):
-                    await self._replace_ended(link, models)
+                if link in self._failed and self._failed[link][0] == release and self._has_ended(link):
+                    self._unload(link, models, "has ended before its successor could be loaded")
         LAST_POLL.set_to_current_time()
         models.confirmed = self._confirmed() if self._is_store else confirmed  # the scan detects a store
         models.is_followed = _has_any(self._path, CONFIRMATION_FILE)
@@ -139,22 +139,11 @@ class ReleaseWatcher:
             self._log_once("", f"{self._path} has no release yet{hint}", logging.INFO)
 
     def _has_ended(self, link: str) -> bool:
-        return link in self._loaded and _is_gone(self._loaded[link][0].folder)
-
-    async def _replace_ended(self, link: str, models: ModelPool) -> None:
-        """Try the successor again while it changes: each hospital's evaluation has it rewritten and signed anew."""
-        for _ in range(MAX_HANDOVER_ATTEMPTS):
-            await asyncio.sleep(POLL_SECONDS)
-            if not self._needs_loading(link, release := self._snapshot(link)):
-                break
-            await self._load(link, release, models)
-            if not self._has_ended(link):
-                return
-        self._unload(link, models, "has ended before its successor could be loaded")
+        return link in self._loaded and _is_gone(newest_state(home_of(self._loaded[link][0].folder)))
 
     def _apply_rejections(self, models: ModelPool, folders: Sequence[Path]) -> None:
         """Serve nothing while the hospital rejects one of these releases, or the loaded one."""
-        folders = [*folders, *(release.folder for release, _ in self._loaded.values())]
+        folders = [*map(home_of, (*folders, *(release.folder for release, _ in self._loaded.values())))]
         # These are remembered, so that a folder that has become unreadable rejects.
         self._agent_folders |= {
             folder.parent for folder in folders if _has_any(folder.parent, SIGNER_FILE, REJECTED_FOLDER)
@@ -173,7 +162,7 @@ class ReleaseWatcher:
     def _unlinked_folders(self) -> list[Path]:
         """Return the releases in a folder without a link. The agent removes the link when it rejects a release."""
         with suppress(OSError):
-            return [path.parent for path in glob(self._path, f"*/{CHECKSUMS_FILE}")]
+            return [home for home in sorted(list_homes(self._path)) if is_file(newest_state(home) / CHECKSUMS_FILE)]
         return []
 
     def has_unconfirmed_releases(self, since: datetime) -> bool:

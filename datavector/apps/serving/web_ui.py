@@ -25,6 +25,7 @@ from datavector.release.pages.prediction_outcomes import served_decisions
 from datavector.release.pages.report_summary import describe_failed_detector, headline
 from datavector.release.personalised import PRIVACY_WARNING
 from datavector.release.schema import ReleaseInfo
+from datavector.release.states import newest_state
 from datavector.status.overview import READY, REVOKED, Overview, Version, read_overview
 from datavector.templates import render
 from datavector.utils.paths import is_file
@@ -94,7 +95,9 @@ class WebHandlers:
     def _reports(self, overview: Overview) -> dict[str, Path]:
         """Return the paths of the existing reports, by version."""
         folders = {
-            entry.name: self._source / "releases" / entry.name for entry in overview.versions if entry.phase == READY
+            entry.name: newest_state(self._source / "releases" / entry.name)
+            for entry in overview.versions
+            if entry.phase == READY
         }
         folders |= {entry.version: entry.folder for entry in self._models.served.values()}
         return {name: path for name, folder in folders.items() if is_file(path := folder / "report.html")}

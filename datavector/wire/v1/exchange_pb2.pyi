@@ -99,18 +99,20 @@ class NextUpdate(_message.Message):
     def __init__(self, number: _Optional[int] = ..., new_images_wait: _Optional[bool] = ..., is_paced: _Optional[bool] = ..., not_before: _Optional[int] = ...) -> None: ...
 
 class FetchRequest(_message.Message):
-    __slots__ = ("base_digest", "visit", "release", "file", "offset")
+    __slots__ = ("base_digest", "visit", "release", "file", "offset", "sha256")
     BASE_DIGEST_FIELD_NUMBER: _ClassVar[int]
     VISIT_FIELD_NUMBER: _ClassVar[int]
     RELEASE_FIELD_NUMBER: _ClassVar[int]
     FILE_FIELD_NUMBER: _ClassVar[int]
     OFFSET_FIELD_NUMBER: _ClassVar[int]
+    SHA256_FIELD_NUMBER: _ClassVar[int]
     base_digest: str
     visit: str
     release: str
     file: str
     offset: int
-    def __init__(self, base_digest: _Optional[str] = ..., visit: _Optional[str] = ..., release: _Optional[str] = ..., file: _Optional[str] = ..., offset: _Optional[int] = ...) -> None: ...
+    sha256: str
+    def __init__(self, base_digest: _Optional[str] = ..., visit: _Optional[str] = ..., release: _Optional[str] = ..., file: _Optional[str] = ..., offset: _Optional[int] = ..., sha256: _Optional[str] = ...) -> None: ...
 
 class Chunk(_message.Message):
     __slots__ = ("data",)

@@ -350,21 +350,25 @@ def evaluate_served(aggregator, connect, small_base, tmp_path):
 
 
 def test_watch_takes_new_thresholds_without_downloading_the_model(
-    aggregator, poll_watch, evaluate_served, authority, tmp_path
+    aggregator, poll_watch, evaluate_served, authority, tmp_path, monkeypatch
 ):
     current, ca = tmp_path / "serving" / "current", authority / "ca.crt"
     before, inode = Model.open(current, ca), (current / MODEL_FILE).stat().st_ino
+    first_state = current.resolve()
     evaluate_served()
     assert [poll_watch(), poll_watch()] == [True, False]
     after = Model.open(current, ca)
     assert after.thresholds == Model.open(aggregator.store.release("small"), ca).thresholds != before.thresholds
     assert (after.version, (current / MODEL_FILE).stat().st_ino) == (before.version, inode)
     assert verify_release(current, ca).ok
-    assert {path.name for path in current.parent.iterdir()} == {".datavector-watch", "current", after.version}
+    assert verify_release(first_state, ca).ok, "a reader may still be using it"
+    monkeypatch.setattr("datavector.release.states.GRACE_NS", 0)
+    assert not poll_watch()
+    assert [path.parent for path in current.parent.rglob(DESCRIPTION_FILE)] == [current.resolve()]
 
 
 @pytest.mark.parametrize("command", ["fetch", "watch"])
-def test_report_that_is_rewritten_during_a_download_is_taken_quietly(
+def test_download_completes_the_state_that_it_began_with(
     aggregator, poll_watch, evaluate_served, settings_for, authority, tmp_path, monkeypatch, caplog, command
 ):
     fetch = Client.fetch
@@ -378,11 +382,13 @@ def test_report_that_is_rewritten_during_a_download_is_taken_quietly(
     shutil.rmtree(output.resolve())
     output.unlink()
     monkeypatch.setattr(Client, "fetch", evaluate_and_fetch)
+    state = aggregator.store.release("small").resolve()
     if command == "watch":
         poll_watch()
     else:
         fetch_release(settings_for(aggregator.address), output, partial(verify_download, ca=authority / "ca.crt"))
-    assert (output / "model.sig").read_bytes() == (aggregator.store.release("small") / "model.sig").read_bytes()
+    assert state != aggregator.store.release("small").resolve()
+    assert (output / "model.sig").read_bytes() == (state / "model.sig").read_bytes()
     warnings = [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
     assert [warning for warning in warnings if "no agent uses these" not in warning] == []
 

@@ -32,6 +32,7 @@ from datavector.errors import (
 from datavector.pki.authority import issue_hospital
 from datavector.release.checksums import hash_files
 from datavector.release.signature import read_signature
+from datavector.release.states import list_states
 from datavector.wire.names import PollRequest
 from tests.agent.transport.offline_hospital import OfflineHospital, consents, queue_rejoin, queue_withdrawal
 from tests.peers.serving import Serving, announce, make_base, write_random_vector
@@ -127,50 +128,27 @@ def test_unknown_call_in_bundle_does_not_block_other_calls(
     assert len(receiver.records.vectors()) == 1
 
 
-def test_release_being_re_signed_is_bundled_with_valid_signature(
+def test_release_that_gets_a_new_state_meanwhile_is_bundled_whole(
     south: OfflineHospital, receiver: Serving, connect, small_base, vector_file, tmp_path, monkeypatch
 ):
     for hospital, seed in (("north", 1), ("west", 2)):
         path = write_random_vector(tmp_path / hospital, small_base, seed=seed)
         upload(connect(receiver.address, hospital), path, announce(path, small_base))
     version = receiver.release()
-    page = receiver.store.release(version.name) / "report.html"
-    page.write_text(page.read_text() + "half")
-    signed = []
 
-    def read_then_sign(folder: Path, ca: Path) -> dict[str, str]:
-        signed.append(read_signature(folder, ca))
-        if len(signed) == 1:
-            finalise_release(version, receiver.store)  # the signature catches up with the page
-        return signed[-1]
+    def list_after_a_new_state(home: Path) -> list[Path]:
+        finalise_release(version, receiver.store, {"purpose": f"Purpose {len(list_states(home))}."})
+        return list_states(home)
 
-    monkeypatch.setattr("aggregator.receiver.offline.read_signature", read_then_sign)
-    monkeypatch.setattr("aggregator.receiver.offline.QUERY_RETRY_SECONDS", 0.01)
+    monkeypatch.setattr("aggregator.receiver.service.list_states", list_after_a_new_state)
     south.sync()
     south.round_trip()
     south.relay()
-    assert len(signed) == 2
+    assert len(list_states(receiver.store.release_home(version.name))) > 2
     with south.open_client() as client:
         for file in client.describe_release("small").files:
             client.fetch(file, tmp_path / "model" / file.name)
     assert read_signature(tmp_path / "model", south.certificates / "ca.crt") == hash_files(tmp_path / "model")
-
-
-def test_release_is_bundled_even_if_aggregator_cannot_verify_signature(
-    south: OfflineHospital, receiver: Serving, connect, small_base, tmp_path, monkeypatch
-):
-    for hospital, seed in (("north", 1), ("west", 2)):
-        path = write_random_vector(tmp_path / hospital, small_base, seed=seed)
-        upload(connect(receiver.address, hospital), path, announce(path, small_base))
-    receiver.release()
-    monkeypatch.setattr("aggregator.receiver.offline.QUERY_RETRY_SECONDS", 0)
-    monkeypatch.setattr("aggregator.receiver.offline.read_signature", lambda *_: {})
-    south.sync()
-    south.round_trip()
-    south.relay()
-    with south.open_client() as client:
-        for file in client.describe_release("small").files:
-            client.fetch(file, tmp_path / "model" / file.name)
 
 
 def test_vector_is_delivered_once_despite_lost_bundle_and_reply(

@@ -198,7 +198,7 @@ def test_receiver_migrates_an_older_store_and_the_operator_takes_over_its_object
             space.patch(f"{kind}/{name}", {"status": stored["status"]}, part="status")
     write_json(store.root / "view.json", view)
     link = store.root / "releases/trial"
-    served = link.readlink()
+    served = link.readlink().name
     link.unlink()
     before = phases(space)
 
@@ -206,7 +206,7 @@ def test_receiver_migrates_an_older_store_and_the_operator_takes_over_its_object
     request.addfinalizer(aggregator.close)
     assert store.is_migrated()
     space.until(link.is_symlink, why=aggregator.operator.tail)
-    assert (link.readlink(), phases(space)) == (served, before)
+    assert (link.readlink().name, phases(space)) == (served, before)
     assert {vector.spec.accepted for vector in View.read(store.root).vectors} == {True}
 
 

@@ -166,7 +166,7 @@ class Planner:
             sequence = last_sequence(self.state.vectors, hospital, base) + 1
             content = f"{hospital}-{sequence}" + ("" if base == BASE.digest else "-moved")
             vectors.append(vector(hospital, sequence, at=self.seconds, base=base, content=content, **fields))
-        self.change(*vectors)
+        self.change(*vectors, agents={**self.state.agents, **{name: self.state.agent(name) for name in hospitals}})
 
     def erase(self, hospital: str, within: float = 28 * DAY) -> None:
         """Schedule the withdrawal of all of a hospital's vectors."""

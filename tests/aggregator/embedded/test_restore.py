@@ -287,16 +287,18 @@ def test_incomplete_release_is_rebuilt(store, small_base, lost):
 
 
 @pytest.mark.parametrize("outdated", ["model.sig", "SHA256SUMS", "release.json"])
-def test_release_copied_during_update_is_signed_again(store, small_base, authority, outdated):
+def test_backup_that_mixes_two_states_of_a_release_is_signed_again(store, small_base, authority, outdated):
     store.signing = Signing(certificate=authority / "releases.crt", key=authority / "releases.key")
     start(store, small_base)
-    release = (store.root / "releases" / "small").resolve()
-    earlier = (release / outdated).read_bytes()
-    finalise_release(View.read(store.root).versions[0], store, {"purpose": "Another one."})
-    (release / outdated).write_bytes(earlier)
-    assert not verify_release(release, authority / "ca.crt").ok
+    (version,) = View.read(store.root).versions
+    earlier = store.release(version.name)
+    finalise_release(version, store, {"purpose": "Another one."})
+    shutil.copyfile(earlier / outdated, store.release(version.name) / outdated)
+    save(str(store.root.with_name("target")), store.root, keep_days=30)
+    lose_and_restore(store)
+    assert not verify_release(store.release(version.name), authority / "ca.crt").ok
     start(store, small_base)
-    assert verify_release(release, authority / "ca.crt").ok
+    assert verify_release(store.release(version.name), authority / "ca.crt").ok
 
 
 @pytest.mark.parametrize("reconciled", [True, False], ids=["revoked", "stopped before the revocation"])

@@ -3,6 +3,7 @@
 import errno
 from collections.abc import Callable
 from contextlib import suppress
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -106,7 +107,7 @@ def test_unsigned_release_is_signed_once_signing_key_is_configured(receiver, hos
     assert not (release / "model.sig").exists()
     receiver.store.signing = signing
     receiver.publish()
-    assert verify_release(release, authority / "ca.crt").ok
+    assert verify_release(receiver.store.root / "releases/small", authority / "ca.crt").ok
 
 
 def test_version_is_offered_until_evaluated(receiver, hospital, first_version):
@@ -179,14 +180,22 @@ def test_version_with_erased_weights_is_not_offered(receiver, hospital, first_ve
     assert hospital("north").client.poll().version == ""
 
 
+@pytest.fixture
+def successor(receiver, hospital, first_version, small_base, monkeypatch) -> None:
+    """Vectors from which the next round builds a version, and retires the first one without awaiting evaluations."""
+    end_update(receiver, hospital("north"), hospital("south"))
+    monkeypatch.setattr("aggregator.control.planning.steps.MAX_WAIT_FOR_ENOUGH", timedelta())
+    generations = {"most": 0, "waitSeconds": 0}
+    receiver.registry.set_policies([policy_for_base(small_base, generations=generations, historyLimit=1)])
+    for name in ("north", "south"):
+        hospital(name).send(sequence=2)
+
+
+@pytest.mark.usefixtures("successor")
 def test_poll_during_erasure_of_a_superseded_version_offers_its_successor(
     receiver, hospital, first_version, monkeypatch
 ):
     """As in a cluster, the receiver answers while a round of the reconciler is still running."""
-    receiver.registry.set_policies([one_merge(hospital("north").base, historyLimit=1)])
-    end_update(receiver, hospital("north"), hospital("south"))
-    for name in ("north", "south"):
-        hospital(name).send(sequence=2)
     delete_version = receiver.store.delete_version
     offered = []
 
@@ -201,14 +210,11 @@ def test_poll_during_erasure_of_a_superseded_version_offers_its_successor(
     assert offered == [second_version.name] * 2
 
 
+@pytest.mark.usefixtures("successor")
 def test_poll_is_repeated_if_its_version_is_erased_before_the_reply(
     receiver, hospital, first_version, connect, monkeypatch
 ):
     """As in the embedded aggregator, a round of the reconciler runs while the poll's handler awaits."""
-    receiver.registry.set_policies([one_merge(hospital("north").base, historyLimit=1)])
-    end_update(receiver, hospital("north"), hospital("south"))
-    for name in ("north", "south"):
-        hospital(name).send(sequence=2)
     offer_evaluation = receiver.receiver._offer_evaluation
 
     async def reconcile_and_offer(*arguments: Any) -> None:
@@ -221,11 +227,8 @@ def test_poll_is_repeated_if_its_version_is_erased_before_the_reply(
     assert offer.version == receiver.release().name != first_version.name
 
 
+@pytest.mark.usefixtures("successor")
 def test_superseded_version_is_erased_when_the_view_cannot_be_written(receiver, hospital, first_version, monkeypatch):
-    receiver.registry.set_policies([one_merge(hospital("north").base, historyLimit=1)])
-    end_update(receiver, hospital("north"), hospital("south"))
-    for name in ("north", "south"):
-        hospital(name).send(sequence=2)
     monkeypatch.setattr(View, "write", Mock(side_effect=DiskFull(receiver.store.root)))
     with pytest.raises(DiskFull):
         receiver.reconcile()
@@ -310,7 +313,7 @@ def test_gated_version_is_served_only_after_passing_gate_or_approval(receiver, h
     south.evaluate_release()
     receiver.reconcile()
     assert north.client.describe_release().version == second_version.name
-    assert (receiver.store.root / "releases/small").readlink() == Path(second_version.name)
+    assert (receiver.store.root / "releases/small").readlink().name == second_version.name
 
     for sender in (north, south, west):
         sender.send(sequence=3)
@@ -333,6 +336,8 @@ def test_evaluated_version_stays_served_until_successor_is_evaluated(receiver, h
     assert north.client.describe_release().version == first_version.name
     north.tell(north.plausible_report(north.client.poll()))
     receiver.reconcile()
+    assert north.client.describe_release().version == first_version.name
+    end_update(receiver, south)
     assert north.client.describe_release().version == second_version.name
 
 

@@ -18,6 +18,7 @@ from aggregator.store.updates import read_agents
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.vector import open_vector
 from datavector.errors import NotReady, ProtocolError, Replaced
+from datavector.release.states import version_in
 from datavector.wire.causes import Cause
 from datavector.wire.names import EvaluationReport
 from datavector.wire.v1.exchange_pb2 import AgentLimits, LostModel, Network, VectorInfo
@@ -199,7 +200,10 @@ def test_model_after_withdrawal_equals_model_built_without_that_hospital(start, 
     control.send("north", "south")
     expected = control.receiver.release()
     assert (remaining.name, remaining.status.weights_sha256) == (expected.name, expected.status.weights_sha256)
-    assert {path.name for path in (federation.receiver.store.root / "releases").iterdir()} == {"small", remaining.name}
+    assert {version_in(path.name) for path in (federation.receiver.store.root / "releases").iterdir()} == {
+        "small",
+        remaining.name,
+    }
     names = {hospital for hospital, _ in federation.receiver.store.blobs()}
     assert (names, len(federation.receiver.store.blobs())) == ({"north", "south"}, 2), (
         "vectors retrained from its data are deleted too"

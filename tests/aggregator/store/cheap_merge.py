@@ -9,7 +9,6 @@ import re
 import shutil
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -18,10 +17,10 @@ from aggregator.resources.common import utc_now
 from aggregator.resources.version import ModelVersion
 from aggregator.store.files import Store
 from datavector.release import DESCRIPTION_FILE, LABELS_FILE, MODEL_FILE, PROBES_FILE, TRITON_CONFIG_FILE
+from datavector.release.checksums import write_checksums
 from datavector.release.formats import RELEASE_FORMAT
-from datavector.release.write import update_reports
+from datavector.release.pooled_results import evaluate_reference_set
 from datavector.utils.fs import atomic_write, write_json
-from tests.aggregator.samples import SCORE
 
 
 def tags_in(*paths: Path) -> set[bytes]:
@@ -52,6 +51,8 @@ def merge_steps(store: Store, name: str) -> Iterator[None]:
 def release_steps(store: Store, name: str, model: bytes, outliers: Mapping[str, str] = {}) -> Iterator[None]:
     """Write a release whose model's file has these bytes, and then the job's report."""
     release = store.release(name)
+    description = {"format": RELEASE_FORMAT, "version": name, "classes": ["a", "b"]}
+    evaluation = evaluate_reference_set(None)
     if not release.exists():
         partial = release.with_name(f".{name}.partial")
         shutil.rmtree(partial, ignore_errors=True)
@@ -59,12 +60,11 @@ def release_steps(store: Store, name: str, model: bytes, outliers: Mapping[str, 
         (partial / MODEL_FILE).write_bytes(model)
         for file_name in (PROBES_FILE, LABELS_FILE, TRITON_CONFIG_FILE):
             (partial / file_name).write_text(file_name)
-        write_json(partial / DESCRIPTION_FILE, {"format": RELEASE_FORMAT, "version": name, "evaluation": None})
-        update_reports(partial)
+        write_json(partial / DESCRIPTION_FILE, {**description, "evaluation": evaluation})
+        write_checksums(partial)
         yield
         partial.rename(release)
     yield
-    evaluation = {"site": None, "hospitals": {}, "all": None}
     store.write_report(name, {"outliers": dict(outliers), "evaluation": evaluation, "weights_sha256": ""})
 
 
@@ -116,14 +116,6 @@ class SteppedJobs:
 def skip_rendering(monkeypatch: pytest.MonkeyPatch) -> None:
     """Fill a release's pages with its description as JSON. The real code still writes them, and their checksums."""
 
-    def update_evaluation(
-        folder: Path, hospitals: Mapping[str, object], _members: object, _original: object
-    ) -> dict[str, Any]:
-        description = json.loads((folder / DESCRIPTION_FILE).read_bytes())
-        write_json(folder / DESCRIPTION_FILE, description | {"evaluators": sorted(hospitals)})
-        return {"site": None, "hospitals": dict.fromkeys(hospitals, SCORE | {"external": False}), "all": SCORE}
-
-    monkeypatch.setattr("aggregator.control.executor.update_evaluation", update_evaluation)
     monkeypatch.setattr("datavector.release.write.version", str)
     monkeypatch.setattr("datavector.release.write.card_items", dict)
     monkeypatch.setattr("datavector.release.write.model_card", json.dumps)

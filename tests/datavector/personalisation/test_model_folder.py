@@ -29,8 +29,9 @@ from datavector.release.graph.ood import OodDetector
 from datavector.release.personalised import release_of
 from datavector.release.signature import Signers
 from datavector.release.verify import verify_release
-from datavector.release.write import update_evaluation, write_release
+from datavector.release.write import write_release
 from datavector.training.inference import run_inference
+from tests.datavector.release.rewrite import rewrite
 from tests.datavector.release.samples import CLASSES, FINDINGS, base_of, lineage, loading_warnings, tiny
 from tests.datavector.training.dinov2 import register_tiny_dinov2, small_base
 from tests.files.graph_cache import write_graph_cached
@@ -80,7 +81,7 @@ class Hospital:
         )
         self.release_logits = self._run(network)
         results = PatientEvaluation(evaluate_logits(self.test.labels, self.release_logits))
-        update_evaluation(self.release, {"north": results}, frozenset({"north"}))
+        rewrite(self.release, {"north": results})
         write_tensors(folder / "own", layout, map(perturb(network, base).get, layout.by_name))
         self.own_model = OwnModel(folder / "own", "0" * 64, [9, 9, 9, 0])
         self.own_logits = self._run(network)

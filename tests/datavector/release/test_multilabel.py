@@ -24,10 +24,10 @@ from datavector.release.graph.parity_probes import generate_probes
 from datavector.release.lineage import left_out_results, read_description, thresholds
 from datavector.release.pooled_results import evaluate_reference_set, pool_scores
 from datavector.release.verify import verify_release
-from datavector.release.write import update_evaluation, update_reports
 from tests.datavector.inference.raw_predictions import predict
 from tests.datavector.inference.sample_results import write_prevalence
 from tests.datavector.release.pages.page_checks import text_of
+from tests.datavector.release.rewrite import rewrite
 from tests.datavector.release.samples import FINDINGS, INPUT, release_multilabel, tiny, train
 
 TRAINING_COUNTS = {"north": [[60, 40], [0, 0]], "south": [[0, 0], [60, 20]]}
@@ -54,9 +54,7 @@ def hospital_result(effusions: int, nodules: int, num_correct: int = 30) -> Pati
 def evaluated_release(release: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The release as evaluated by two hospitals, one of which annotates only effusions."""
     folder = Path(shutil.copytree(release, tmp_path_factory.mktemp("tried") / "release"))
-    update_evaluation(
-        folder, {"north": hospital_result(15, -1), "west": hospital_result(20, 12)}, frozenset({"north", "south"})
-    )
+    rewrite(folder, {"north": hospital_result(15, -1), "west": hospital_result(20, 12)}, {"north", "south"})
     return folder
 
 
@@ -161,9 +159,9 @@ def test_model_card_lists_findings_labelled_by_only_one_hospital(release: Path) 
     assert texts["Output"].startswith("A probability for each finding.")
 
 
-def test_update_reports_rewrites_multilabel_report(release: Path, tmp_path: Path) -> None:
+def test_new_state_renders_multilabel_report(release: Path, tmp_path: Path) -> None:
     release_copy = Path(shutil.copytree(release, tmp_path / "release"))
-    update_reports(release_copy, {"purpose": "to sort films"})
+    rewrite(release_copy, about={"purpose": "to sort films"})
     assert "to sort films" in (release_copy / "report.html").read_text(encoding="utf-8")
     assert verify_release(release_copy).ok
 
@@ -180,8 +178,7 @@ def test_weak_finding_costs_only_its_own_thresholds(release: Path, tmp_path: Pat
     folder = shutil.copytree(release, tmp_path / "release")
 
     def thresholds_from(**hospitals: PatientEvaluation) -> dict[str, dict[str, float]]:
-        update_reports(folder, is_interim=True)
-        update_evaluation(folder, hospitals, frozenset(hospitals))
+        rewrite(folder, hospitals, interim=True)
         return thresholds(read_description(folder))
 
     good, weak = FINDINGS
@@ -203,7 +200,7 @@ def test_weak_finding_costs_only_its_own_thresholds(release: Path, tmp_path: Pat
 
 def test_release_that_left_out_all_findings_counts_as_outdated(release: Path, tmp_path: Path) -> None:
     folder = shutil.copytree(release, tmp_path / "release")
-    update_evaluation(folder, {"north": result_with_signal(2, -2)}, frozenset())
+    rewrite(folder, {"north": result_with_signal(2, -2)})
     description = json.loads((folder / DESCRIPTION_FILE).read_text())
     del description["evaluation"]["hospitals"]["north"]["leftOutByFinding"]
     (tmp_path / DESCRIPTION_FILE).write_text(json.dumps(description))

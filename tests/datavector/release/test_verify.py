@@ -17,9 +17,9 @@ from datavector.errors import ReleaseError
 from datavector.release.checksums import hash_files, write_checksums
 from datavector.release.graph.parity_probes import load_probes, save_probes
 from datavector.release.verify import verify_release
-from datavector.release.write import update_reports
 from tests.datavector.inference.raw_predictions import predict
 from tests.datavector.release.release_files import FILES
+from tests.datavector.release.rewrite import rewrite
 
 
 def test_unmodified_release_passes_all_checks(tiny_release: Path) -> None:
@@ -62,7 +62,7 @@ def test_format_2_release_verifies_and_predicts(release_copy: Path, tmp_path: Pa
     (result,) = predict(release_copy, [tmp_path / "red.png"])
     assert list(result["probabilities"]) == description["classes"]
     before = hash_files(release_copy)
-    update_reports(release_copy)
+    rewrite(release_copy)
     assert hash_files(release_copy) == before, "reports of this format cannot be regenerated"
 
 

@@ -28,10 +28,11 @@ from datavector.release.graph.parity_probes import generate_probes, load_probes
 from datavector.release.lineage import parse_description
 from datavector.release.pages.model_card import model_card
 from datavector.release.verify import verify_release
-from datavector.release.write import update_evaluation, write_release
+from datavector.release.write import write_release
 from datavector.training.inference import run_inference
 from tests.datavector.inference.raw_predictions import predict
 from tests.datavector.release.release_files import FILES
+from tests.datavector.release.rewrite import rewrite
 from tests.datavector.release.samples import (
     CLASSES,
     FAMILIES,
@@ -219,19 +220,17 @@ def test_write_release_refuses_to_overwrite_damaged_or_different_release(
 # --- Adding the hospitals' evaluation results
 
 
-def test_update_evaluation_rewrites_reports_but_not_model(
-    release_copy: Path, base: BaseModelFolder, weights: Path
-) -> None:
+def test_results_change_reports_but_not_model(release_copy: Path, base: BaseModelFolder, weights: Path) -> None:
     before = contents(release_copy)
     confusion = np.diag([5, 6, 7, 8])
     result = PatientEvaluation(EvaluationResults(confusion, np.tile([2.6, 2.6, 2.0], (10, 1))))
-    evaluation = update_evaluation(release_copy, {"north": result, "west": result}, frozenset({"north", "south"}))
+    rewrite(release_copy, {"north": result, "west": result}, {"north", "south"})
     after = contents(release_copy)
     assert {name for name in FILES if after[name] != before[name]} == {
         "MODEL_CARD.md", "SHA256SUMS", "model_card.json", "release.json", "report.html",
     }  # fmt: skip
     assert verify_release(release_copy).ok
-    assert parse_description(after["release.json"])["evaluation"] == json.loads(json.dumps(evaluation))
+    evaluation = parse_description(after["release.json"])["evaluation"]
     assert evaluation["all"]["images"] == 52
     assert {name: metrics["external"] for name, metrics in evaluation["hospitals"].items()} == {
         "north": False,

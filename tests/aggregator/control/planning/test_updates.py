@@ -259,6 +259,13 @@ def test_evaluating_waits_35_days_for_contributors_whatever_others_send():
     assert planner.update.outcome is Outcome.SERVED
 
 
+def test_evaluating_does_not_outwait_its_deadline_for_the_agents_of_another_policy():
+    planner = retraining(generations={"most": 0})
+    planner.change(agents={})
+    planner.wait(DAY)
+    assert planner.update.outcome is Outcome.SERVED
+
+
 def test_late_contributor_ends_the_evaluation_that_it_gives_enough():
     planner = retraining(generations={"most": 0})
     planner.evaluate("a")

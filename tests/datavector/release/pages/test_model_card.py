@@ -12,7 +12,7 @@ from PIL import Image
 from datavector.inference.predict import Model
 from datavector.release.lineage import read_description
 from datavector.release.pages.model_card import model_card
-from datavector.release.write import update_reports
+from tests.datavector.release.rewrite import rewrite
 from tests.datavector.release.samples import CLASSES
 
 
@@ -76,7 +76,7 @@ def test_model_card_states_the_training_that_each_hospital_announced(tiny_releas
 def test_release_is_interim_only_until_its_update_ends(release_copy: Path) -> None:
     digests = set()
     for is_interim in (True, False):
-        digests.add(update_reports(release_copy, is_interim=is_interim).immutable_digest)
+        digests.add(rewrite(release_copy, interim=is_interim).immutable_digest)
         assert Model.open(release_copy, None).is_interim == is_interim
         for page in ("MODEL_CARD.md", "report.html"):
             assert ("an interim model" in (release_copy / page).read_text(encoding="utf-8")) == is_interim
