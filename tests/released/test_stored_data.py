@@ -16,6 +16,7 @@ from aggregator.resources.update import Outcome, StepName
 from aggregator.resources.version import Phase, newest_served
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.reference_images import load_reference
+from datavector.release.lineage import released_thresholds
 from datavector.utils.fs import sha256_file
 from tests.integration.processes import ROOT, until
 from tests.released.deployment import EVALUATOR, Deployment, stored_resources
@@ -115,11 +116,13 @@ def test_hospital_can_still_evaluate_the_served_release(recorded: Deployment, re
     aggregator = recorded.start_aggregator()
     served = newest_served(aggregator.versions().values())
     evaluators = aggregator.store.evaluators(served.name)
+    stored_thresholds = released_thresholds(aggregator.store.release_home(served.name))
     flags = () if recording_name in RETIRED else ("--set=training.enabled=false",)
     assert "results for " in recorded.run_hospital("centre", aggregator.address, "agent", "--once", *flags).succeed()
     aggregator.wait_for_evaluation(served.name, *evaluators, "centre")
-    card = aggregator.store.release(served.name) / "MODEL_CARD.md"
-    until(lambda: "centre" in card.read_text(), "the model card", process=aggregator.process)
+    release = aggregator.store.release(served.name)
+    assert "centre" in (release / "MODEL_CARD.md").read_text()
+    assert released_thresholds(release) == released_thresholds(release) | stored_thresholds
 
 
 @pytest.mark.parametrize("name", RECORDED)

@@ -19,7 +19,7 @@ from aggregator.store.inbox import View
 from aggregator.store.updates import read_agents
 from datavector.commands.main import command_line
 from datavector.errors import AlreadyWithdrawn
-from datavector.release.lineage import read_description
+from datavector.release.lineage import read_description, released_thresholds
 from tests.agent.participant.conftest import skip_retraining
 
 GATE = {"minHospitals": 2, "demands": [{"label": "melanoma", "measure": "auroc", "least": 0.9}]}
@@ -63,7 +63,8 @@ class Consortium:
         return read_description(self.receiver.store.release(self.name))["evaluation"]
 
     @property
-    def thresholds(self):
+    def operating_points(self):
+        """Each class's thresholds with their rates, and its calibration."""
         return [(results["points"], results["calibration"]) for results in self.evaluation["byClass"]]
 
     @property
@@ -91,11 +92,12 @@ def run_command(*arguments):
 
 def test_swapped_results_move_no_threshold_and_are_replaced_after_a_correction(consortium, caplog, capsys, tmp_path):
     west = consortium.west
-    before = consortium.thresholds
+    before = consortium.operating_points
+    fixed = released_thresholds(consortium.receiver.store.release(consortium.name))
     west.restart()
     west.run(4)
     consortium.receiver.reconcile()
-    assert consortium.thresholds == before
+    assert consortium.operating_points == before
     assert all(points for points, _ in before)
     assert (caplog.text.count("evaluation results are left out"), left_out(west, "results")) == (1, 1)
     assert "the results of west" in consortium.status
@@ -106,7 +108,8 @@ def test_swapped_results_move_no_threshold_and_are_replaced_after_a_correction(c
 
     consortium.swap_labels()
     consortium.connect(west, west)
-    assert consortium.thresholds != before
+    assert consortium.operating_points != before
+    assert released_thresholds(consortium.receiver.store.release(consortium.name)) == fixed
     assert (left_out(west, "results"), "the results of" in consortium.status) == (0, False)
     assert [entry.state for entry in west.agent.state.ledger.entries()] == 2 * ["sending", "sent"]
 
@@ -120,14 +123,14 @@ def test_results_are_not_replaced_after_an_exclusion(consortium):
 
 
 def test_release_of_an_older_aggregator_is_corrected(consortium, monkeypatch):
-    before = consortium.thresholds
+    before = consortium.operating_points
     with monkeypatch.context() as patch:
         patch.setattr("datavector.evaluation.contradictions.SIGNIFICANCE", 0)
         patch.setattr("aggregator.store.files.Store.contradictions", lambda *_: {})
         consortium.connect(consortium.west)
-    assert consortium.thresholds != before, "the control"
+    assert consortium.operating_points != before, "the control"
     consortium.receiver.reconcile()
-    assert consortium.thresholds == before
+    assert consortium.operating_points == before
 
 
 def test_withdrawal_erases_results_also_in_backups_and_spares_those_after_a_rejoin(
@@ -187,9 +190,9 @@ def test_status_says_that_no_thresholds_are_left(hospital, receiver):
     consortium = Consortium(hospital, receiver)
     consortium.swap_labels()
     consortium.connect(consortium.west)
-    assert consortium.thresholds
+    assert consortium.operating_points
     consortium.withdraw_west()
-    assert (consortium.thresholds, consortium.evaluation["hospitals"]) == ([], {})
+    assert (consortium.operating_points, consortium.evaluation["hospitals"]) == ([], {})
     assert f"{consortium.name} has no thresholds" in consortium.status
 
 

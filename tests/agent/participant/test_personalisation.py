@@ -143,7 +143,7 @@ def test_air_gapped_agent_warns_once_of_a_revoked_release_that_was_fetched(
     assert caplog.text.count(f"STOP USING {fetched}") == 1
 
 
-def test_evaluator_gets_a_model_which_moves_the_thresholds_that_others_follow(members, consenting, take_turns):
+def test_evaluator_gets_a_model_and_leaves_those_of_the_others_as_they_are(members, consenting, take_turns):
     north, south = members
     north.run_once()
     first = folder_of(north).served
@@ -152,7 +152,7 @@ def test_evaluator_gets_a_model_which_moves_the_thresholds_that_others_follow(me
     take_turns(west, north, rounds=2)
     origin = read_description(folder_of(west).current)["personalised"]
     assert origin == {"release": release_of(first), "vector": "", "scores": "no_network", "detector": "local"}
-    assert (folder_of(north).served != first, folder_of(north).releases()) == (True, {release_of(first)})
+    assert (folder_of(north).served, folder_of(north).releases()) == (first, {release_of(first)})
 
     south.agent.client.withdraw("")
     shutil.rmtree(north.folder)  # an agent without its images still polls
