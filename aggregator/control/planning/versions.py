@@ -80,7 +80,8 @@ def finish(version: ModelVersion) -> SaveStatus:
 
 def reset_to_pending(version: ModelVersion, now: datetime) -> ModelVersion:
     """Return a Pending copy of a superseded version, so that it is built again."""
-    return version.with_phase(
+    # A new Ready condition gets a new time, which tells the job runner that a finished job is from an earlier build.
+    return version.with_status({"Ready": None}, now).with_phase(
         Phase.PENDING, now=now, evaluation=None, weights_sha256="", release_digest="", ready_at=None, is_last=False
     )
 

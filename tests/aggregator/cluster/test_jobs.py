@@ -11,10 +11,11 @@ from aggregator.cluster.job_resources import MIB, job_resources
 from aggregator.cluster.jobs import ClusterJobs
 from aggregator.cluster.metrics import OperatorMetrics
 from aggregator.cluster.registry import ClusterRegistry
+from aggregator.control.planning.versions import reset_to_pending
 from aggregator.resources.policy import JobSettings, Resources
 from aggregator.resources.version import ModelVersion, Phase
 from aggregator.store.files import Store
-from tests.aggregator.samples import policy, vector, version
+from tests.aggregator.samples import at, policy, vector, version
 
 IMAGE_PULL_FAILURE = {"name": "job", "state": {"waiting": {"reason": "ImagePullBackOff"}}}
 CREATED = {"creationTimestamp": "2030-01-01T00:00:00Z"}
@@ -107,9 +108,15 @@ def test_merge_pods_disable_service_mesh_sidecar_injection():
     assert metadata["annotations"]["linkerd.io/inject"] == "disabled"
 
 
-@pytest.mark.parametrize(("pending_since", "is_failure"), [(0, True), (120, False)])
-def test_completed_job_without_report_fails_unless_it_predates_the_rebuild(tmp_path, pending_since, is_failure):
+@pytest.mark.parametrize(
+    ("pending_since", "is_rebuilt", "is_failure"), [(0, False, True), (120, False, False), (0, True, False)]
+)
+def test_completed_job_without_report_fails_unless_it_predates_the_rebuild(
+    tmp_path, pending_since, is_rebuilt, is_failure
+):
     pending = version(policy(), vector("north"), vector("south"), at=pending_since)
+    if is_rebuilt:  # without ever being Ready, as when a quarantined vector is accepted
+        pending = reset_to_pending(pending.with_phase(Phase.SUPERSEDED, now=at(61)), at(120))
     jobs = make_jobs(tmp_path, pending, {"phase": "Succeeded"})
     owned = pending.model_copy(update={"metadata": pending.metadata.model_copy(update={"uid": "u"})})
     job = merge_job(owned, JobSettings(), jobs.defaults)
