@@ -1,4 +1,4 @@
-"""Clients of the aggregator's inference servers notice neither scaling nor an outage, but a withdrawal at once."""
+"""Clients of the aggregator's inference servers notice no scaling, pin or outage, but a withdrawal at once."""
 
 import json
 import re
@@ -68,6 +68,20 @@ while True:
             print(protocol, request())
         except Exception as error:
             print(protocol, repr(str(error)))
+    time.sleep(0.25)
+"""
+# Each request has a connection of its own, and so may reach any server.
+VERSION_CLIENT = """
+import io, json, sys, time, urllib.request, PIL.Image
+image = io.BytesIO()
+PIL.Image.new("RGB", (42, 42)).save(image, "PNG")
+headers = {"authorization": f"Bearer {sys.argv[1]}"}
+request = urllib.request.Request("http://aggregator-serving:8000/api/v1/predict", image.getvalue(), headers)
+while True:
+    try:
+        print(json.load(urllib.request.urlopen(request, timeout=300))["model"]["version"])
+    except OSError as error:
+        print(error)
     time.sleep(0.25)
 """
 SHORT_VALIDITY_DAYS = 2 / (24 * 60)  # two minutes, within which the receiver must load the certificate
@@ -233,6 +247,56 @@ def assert_only_allowed_paths_are_open(space, server):
 
     assert open_paths(server) == [["receiver", UPLOADS]]
     assert open_paths("lasting-clients") == [["receiver", UPLOADS], ["server", HTTP], ["server", GRPC]]
+
+
+@pytest.mark.timeout(3600)
+def test_one_patch_pins_an_older_version_and_one_undoes_it_without_a_failed_request(shell, consortium, space):
+    def served():
+        return space.get("mergepolicies/trial")["status"].get("servedVersion")
+
+    def answers():
+        return space.kubectl("logs", "version-client").splitlines()
+
+    def loaded(server):
+        return re.findall(r"(trial-\w+) is served", space.kubectl("logs", server))[-1:]
+
+    def wait_for_answers_of(version):
+        """Wait until each server has loaded a version, and check that it gives the next 20 answers."""
+        space.until(lambda: all(loaded(server) == [version] for server in space.servers()))
+        start = len(answers()) + 1  # one request may be running
+        space.until(lambda: len(answers()) >= start + 20)
+        assert set(answers()[start:]) == {version}
+
+    def patch(version):
+        spec = json.dumps({"spec": {"pinnedVersion": version}})
+        shell.type(f"kubectl -n {NAMESPACE} patch dvpolicy trial --type=merge -p '{spec}'")
+
+    first = served()
+    draw_images(shell.folder / "more", seed=1, images=5)
+    for path in (shell.folder / "more").glob("*/*.png"):
+        path.rename(shell.folder / "south" / path.parent.name / f"more-{path.name}")
+    consortium.agent("south", forward_receiver(shell), "--once", evaluation={"enabled": False}).succeed()
+    space.until(lambda: served() != first)
+    second = served()
+    shell.type(f"{UPGRADE} --set serving.replicas=2")
+    space.wait_for_servers(2)
+    space.run_pod("version-client", AGGREGATOR.tag, ["python", "-c", VERSION_CLIENT, read_token(shell)])
+    space.run_pod("pin-clients", AGGREGATOR.tag, ["python", "-c", LASTING_CLIENTS, read_token(shell)])
+    space.until(lambda: "http" in space.kubectl("logs", "pin-clients"))
+    wait_for_answers_of(second)
+
+    for pin, expected in ((first, first), (None, second)):
+        patch(pin)
+        wait_for_answers_of(expected)
+        assert served() == expected
+
+    statuses = Counter(space.kubectl("logs", "pin-clients").splitlines())
+    print(f"answers by version: {dict(Counter(answers()))}; of the lasting clients: {dict(statuses)}")
+    assert set(answers()) == {first, second}
+    assert set(statuses) == {"grpc 200", "http 200"}
+    assert space.restarts() == 0
+    space.delete("pods/version-client")
+    space.delete("pods/pin-clients")
 
 
 @pytest.mark.timeout(3600)
