@@ -5,7 +5,7 @@ from datetime import datetime, timedelta
 
 from agent.data.patient_record import ErasureForgotten, PatientRecord
 from agent.patient.request import read_erasures
-from aggregator.resources.version import Phase
+from aggregator.resources.version import ModelVersion, Phase
 from aggregator.store.scheduled_withdrawals import read_scheduled
 from datavector.errors import AlreadyWithdrawn
 from datavector_trials.simulation.virtual_aggregator import NEVER
@@ -17,7 +17,7 @@ EVENTS = 10
 PAUSES = (0 * MINUTE, 20 * MINUTE, 40 * MINUTE, 2 * HOUR, 2 * HOUR, DAY, 3 * DAY)
 
 
-def play(seed: int, backend=None) -> History:
+def play(seed: int, backend=None, *, begins_with_pin: bool = False) -> History:
     rng = random.Random(seed)
     hospitals = "abcde"[: rng.randint(3, 5)]
     together = rng.choice((2, 2, 2, 3))
@@ -34,6 +34,8 @@ def play(seed: int, backend=None) -> History:
     print(spec)
     with open_consortium(backend, **spec) as consortium:
         history = History(consortium, rng, hospitals)
+        if begins_with_pin:
+            history.begin_with_pin()
         history.run()
     return history
 
@@ -56,11 +58,25 @@ class History:
         self._stopped: set[str] = set()
         self._deadlines: dict[tuple[str, str], datetime] = {}
         self._earlier: dict[tuple[str, str], set[Training]] = {}
+        self._pinned: str | None = None
         self._has_backup = self._is_restored = self._has_lost_work = False
         consortium.jobs.duration = rng.choice((timedelta(), 15 * MINUTE))
         consortium.aggregator.after_round.append(self._check_served)
+        consortium.aggregator.after_round.append(self._check_pin)
         consortium.aggregator.after_work.append(self._check_taken)
         consortium.aggregator.after_download.append(self._check_version)
+
+    def begin_with_pin(self) -> None:
+        """Pin the first finished model, and finish another behind it. Few histories get that far by chance."""
+        for name in self.periods:
+            self._start(name)
+        self.consortium.finish_updates()
+        self._pin(self.consortium.served.name)
+        self.consortium.add_images(*self.periods)
+        interval = timedelta(seconds=self.consortium.policy.spec.trigger.min_interval_seconds)
+        self.consortium.run(interval + max(filter(None, self.periods.values()), default=DAY) + 3 * HOUR)
+        self.consortium.finish_updates()
+        assert self._passed()[-1].name != self._pinned
 
     def run(self) -> None:
         consortium = self.consortium
@@ -81,7 +97,8 @@ class History:
                 self._repeat_forgotten(name)
             consortium.run(pause)
             self.served.append(sorted(served_patients(consortium)))
-            event, hospital = self.random.choice(events), self.random.choice([*consortium.agents])
+            pins = [self.pin_or_unpin] * 6 if any(version.is_pinnable for version in self._passed()) else []
+            event, hospital = self.random.choice(events + pins), self.random.choice([*consortium.agents])
             print(f"{consortium.now:%j %H:%M} --- {event.__name__} {hospital}")
             event(hospital)
         self._come_to_rest()
@@ -161,6 +178,18 @@ class History:
             self.consortium.back_up()
             self._has_backup = True
 
+    def pin_or_unpin(self, _hospital: str) -> None:
+        """Pin a finished model, mostly an older one if there is one. A second such event may remove the pin."""
+        finished = [version.name for version in self._passed() if version.is_pinnable]
+        is_removing = self._pinned and self.random.random() < 0.5
+        self._pin(None if is_removing else self.random.choice(finished[:-1] * 2 + finished))
+
+    def _pin(self, name: str | None) -> None:
+        print(f"pinned: {name}")
+        self._pinned = name
+        self.consortium.edit_policy(pinnedVersion=name)
+        self.consortium.run(MINUTE)
+
     def spoil_job(self, hospital: str) -> None:
         """From now on, jobs fail, or quarantine a hospital's vectors. The second such event ends that."""
         jobs = self.consortium.jobs
@@ -183,6 +212,7 @@ class History:
         """Let every hospital connect, with as many members as a model needs."""
         consortium = self.consortium
         consortium.jobs.fails = consortium.jobs.is_outlier = lambda _: False
+        self._pin(None)
         for name in sorted(self._stopped | self.periods.keys() - consortium.agents.keys()):
             self._start(name)
         for name in consortium.agents:
@@ -212,6 +242,25 @@ class History:
         elif consortium.timeline and not self._is_restored:
             _, lost = consortium.timeline[-2]
             assert consortium.versions[lost.name].status.phase is Phase.REVOKED, "clients lose a model without need"
+
+    def _passed(self) -> list[ModelVersion]:
+        """Return the Ready versions that are not held back, oldest first."""
+        passed = (version for version in self.consortium.backend.registry.versions() if version.is_served)
+        return sorted(passed, key=lambda version: version.status.ready_at)
+
+    def _check_pin(self) -> None:
+        """Clients get the pinned version, which only a revocation ends, and else the newest that has passed."""
+        served = self.consortium.served
+        passed = self._passed()
+        if self._pinned in (version.name for version in passed if version.is_pinnable):
+            expected = self._pinned
+        elif self._pinned and self._is_restored:  # the backup may lack that version, and have an earlier pin
+            return
+        else:
+            assert not self._pinned or self.consortium.versions[self._pinned].status.phase is Phase.REVOKED
+            expected = passed[-1].name if passed else None
+        is_withheld = served is None and self._is_restored
+        assert is_withheld or (served and served.name) == expected
 
     def _check_taken(self, hospital: str) -> None:
         assert hospital not in self._departed, f"work of {hospital} is taken while its withdrawal stands"

@@ -16,6 +16,11 @@ def test_history_keeps_every_promise(seed):
     assert history.served[-1]
 
 
+@pytest.mark.parametrize("seed", history_seeds(core=[1], count=6))
+def test_history_that_begins_with_a_pin_keeps_every_promise(seed):
+    assert play(seed, begins_with_pin=True).served[-1]
+
+
 @pytest.mark.usefixtures("no_refused_writes")
 @pytest.mark.parametrize("backend", [KUBERNETES], indirect=True)
 @pytest.mark.parametrize("seed", range(3))
