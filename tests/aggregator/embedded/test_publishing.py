@@ -1,0 +1,271 @@
+"""While results come and go, every reader gets a whole release, and a finished one gives the same decisions."""
+
+import json
+import os
+import shutil
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
+from functools import partial
+from pathlib import Path
+from unittest.mock import patch
+
+import numpy as np
+import onnxruntime
+import pytest
+from PIL import Image
+
+from agent.releases import watch
+from agent.releases.download import verify_download
+from agent.runtime import open_agent
+from agent.settings import AgentSettings, Tls
+from aggregator.control.publishing import finalise_release
+from aggregator.control.reconciler import Reconciler
+from aggregator.embedded.main import open_registry
+from aggregator.store.backup import restore, save
+from aggregator.store.files import RESTORED_MARKER, Store
+from datavector import export_release, load_release
+from datavector.evaluation.patient_counts import PatientEvaluation
+from datavector.inference.predict import Model
+from datavector.release import DESCRIPTION_FILE
+from datavector.release.lineage import read_description
+from datavector.release.verify import verify_release
+from datavector.wire.evaluation_reports import write_evaluation
+from datavector.wire.names import EvaluationReport
+from tests.aggregator.images import evaluate_locally, reference, synthetic_images, with_shared_head
+from tests.aggregator.receiver.evaluating_hospital import Hospital
+from tests.datavector.apps.serving.conftest import serving
+from tests.integration.processes import until
+from tests.peers.serving import InProcessJobRunner, Serving, make_base, policy_for_base
+
+
+class Study:
+    """North and south have finished a model. West has contributed nothing."""
+
+    def __init__(self, receiver: Serving, hospitals: list[Hospital]) -> None:
+        self.receiver = receiver
+        self.link = receiver.store.root / "releases" / "small"
+        north, south, self.west = hospitals
+        receiver.registry.set_policies([policy_for_base(north.base, generations={"most": 0})])
+        receiver.publish()
+        for hospital in (north, south):
+            hospital.send()
+        self.version = receiver.release().name
+        for hospital in (north, south):
+            hospital.evaluate_release()
+        assert not receiver.release().status.is_interim
+
+    def validate(self, *, swaps_labels: bool = False) -> None:
+        """Have west send the results of its images, which are brighter."""
+        images, labels = synthetic_images(200, 7, shift=20)
+        weights = self.receiver.store.weights(self.version)
+        report = EvaluationReport(version=self.version)
+        results = evaluate_locally(self.west.base, weights, images, 1 - labels if swaps_labels else labels)
+        write_evaluation(report, PatientEvaluation(results))
+        self.west.tell(report)
+
+    @property
+    def events(self) -> list[Callable[[], object]]:
+        """A wrong external evaluation, the corrected one, and its withdrawal."""
+        return [partial(self.validate, swaps_labels=True), self.validate, self.west.client.withdraw]
+
+
+@pytest.fixture
+def study(start_receiver, connect, tmp_path, monkeypatch) -> Study:
+    monkeypatch.setattr("datavector.release.graph.ood_self_test.MIN_FLAGGED_SHARE", 0)  # this network sees only colours
+    base = with_shared_head(make_base(tmp_path / "base", reference=reference()))
+    receiver = start_receiver(base)
+    names = ("north", "south", "west")
+    return Study(
+        receiver, [Hospital(connect(receiver.address, name), base, tmp_path, seed) for seed, name in enumerate(names)]
+    )
+
+
+@pytest.fixture
+def ca(authority: Path) -> Path:
+    return authority / "ca.crt"
+
+
+@pytest.fixture
+def follow(study, authority, ca, tmp_path, monkeypatch) -> Iterator[Callable[[], bool]]:
+    """One poll of `release fetch --watch`, for the folder `served`."""
+    monkeypatch.setattr("signal.signal", lambda *_: None)  # this process keeps its own handlers
+    tls = Tls(certificate=authority / "serving.crt", key=authority / "serving.key", ca=ca)
+    (tmp_path / "served").mkdir()
+    settings = AgentSettings(aggregator=study.receiver.address, state=tmp_path / "state", tls=tls)
+    with open_agent(settings, reading=True) as agent:
+        poll = partial(watch._poll, agent, tmp_path / "served", partial(verify_download, ca=ca), None, newest=False)
+        assert poll()
+        yield poll
+
+
+@contextmanager
+def before_each_write(action: Callable[[], object]) -> Iterator[None]:
+    """Call `action` wherever a kill of this thread would leave other files behind."""
+    thread = threading.current_thread()
+    is_acting = False
+
+    def observed(write):
+        def act_and_write(*arguments, **options):
+            nonlocal is_acting
+            if threading.current_thread() is thread and not is_acting:
+                is_acting = True
+                action()
+                is_acting = False
+            return write(*arguments, **options)
+
+        return act_and_write
+
+    names = ("link", "symlink", "rename", "replace", "unlink", "rmdir")
+    with patch.multiple(os, **{name: observed(getattr(os, name)) for name in names}):
+        yield
+
+
+def reconcile(store: Store) -> None:
+    """Run the first round of an aggregator that has started."""
+    with closing(open_registry(store.root)) as registry:
+        Reconciler(store, registry, InProcessJobRunner(store.root)).reconcile()
+
+
+def reported(release: Path) -> dict[str, bool]:
+    """Return the hospitals in a release's report, each with whether its results contradict the model."""
+    hospitals = read_description(release)["evaluation"]["hospitals"]
+    return {name: bool(metrics["contradicted"]) for name, metrics in hospitals.items()}
+
+
+def decisions_of_export(file: Path, images: np.ndarray) -> list[dict[str, str]]:
+    """Decide as the manual's client does."""
+    session = onnxruntime.InferenceSession(file, providers=["CPUExecutionProvider"])
+    thresholds = json.loads(session.get_modelmeta().custom_metadata_map["thresholds"])
+
+    def decide(probability: float, limits: dict[str, float]) -> str:
+        reached = [name for name, limit in limits.items() if probability >= limit]
+        return "positive" if "specificity90" in reached else "indeterminate" if reached else "negative"
+
+    return [
+        {}
+        if score >= 1
+        else {label: decide(probabilities[index], thresholds[label]) for index, label in enumerate(thresholds)}
+        for probabilities, score in zip(*session.run(["probabilities", "ood_score"], {"images": images}), strict=True)
+    ]
+
+
+def decisions_in(result: dict) -> dict[str, str]:
+    return {entry["label"]: entry["decision"] for entry in result.get("classes", ())}
+
+
+def test_finished_version_decides_alike_on_every_route_whatever_results_come_or_go(study, ca, tmp_path):
+    images, _ = synthetic_images(30, 99)
+    files = [tmp_path / f"{number}.png" for number in range(len(images))]
+    for pixels, file in zip(images, files, strict=True):
+        Image.fromarray(pixels).save(file)
+
+    def decide(store: Store) -> list[dict[str, str]]:
+        link = store.root / "releases" / "small"
+        export_release(link, tmp_path / "model.onnx", ca=ca)
+        with serving(store.root) as server:
+            until(lambda: server.request("/api/v1/predict", files[0].read_bytes()).status == 200, "the model")
+            by_server = [decisions_in(server.request("/api/v1/predict", file.read_bytes()).content) for file in files]
+        by_python = [*map(decisions_in, load_release(link, ca=ca).classify(files))]
+        assert by_server == by_python == decisions_of_export(tmp_path / "model.onnx", images)
+        return by_server
+
+    store = study.receiver.store
+    fixed = decide(store)
+    assert {decision for result in fixed for decision in result.values()} == {"negative", "indeterminate", "positive"}
+    for event, of_west in zip(study.events, (True, False, None), strict=True):
+        save(str(tmp_path / "backups"), store.root, keep_days=1)
+        event()
+        study.receiver.reconcile()
+        assert reported(study.link).get("west") is of_west
+        assert decide(store) == fixed
+
+    restore(str(tmp_path / "backups"), tmp_path / "restored", at=None, if_empty=False)
+    (tmp_path / "restored" / RESTORED_MARKER).unlink()
+    restored = Store(tmp_path / "restored", signing=store.signing)
+    reconcile(restored)
+    assert decide(restored) == fixed
+
+
+def test_reader_in_a_loop_never_fails_while_results_come_and_go(study, follow, ca, tmp_path):
+    links = (study.link, tmp_path / "served" / "current")
+    fixed = Model.open(study.link, ca).thresholds
+    is_over = threading.Event()
+
+    def read() -> None:
+        for link in links:
+            assert Model.open(link, ca).thresholds == fixed
+
+    def read_in_a_loop() -> None:
+        while not is_over.is_set():
+            read()
+
+    with ThreadPoolExecutor(1) as pool:
+        reader = pool.submit(read_in_a_loop)
+        try:
+            for event in study.events:
+                event()
+                with before_each_write(read):
+                    study.receiver.reconcile()
+                    assert follow()
+        finally:
+            is_over.set()
+        reader.result()
+    assert reported(links[1]).keys() == {"north", "south"}
+
+
+@pytest.mark.parametrize("event", ["evaluation", "withdrawal"])
+def test_aggregator_that_is_killed_at_any_write_leaves_a_whole_release_and_recovers(study, ca, tmp_path, event):
+    store = study.receiver.store
+    fixed = Model.open(study.link, ca).thresholds
+    study.validate()
+    if event == "withdrawal":
+        study.receiver.reconcile()
+        study.west.client.withdraw()
+    killed: list[Path] = []
+
+    def copy_store() -> None:
+        without_reserve = shutil.ignore_patterns("reserve")
+        killed.append(shutil.copytree(store.root, tmp_path / f"killed-{len(killed)}", True, without_reserve))
+
+    with before_each_write(copy_store):
+        study.receiver.reconcile()
+    assert len(killed) > 10
+    for root in killed:
+        link = root / "releases" / "small"
+        assert Model.open(link, ca).thresholds == fixed, root.name
+        with patch("aggregator.control.reconciler.ensure_reserve"):
+            reconcile(Store(root, signing=store.signing))
+        assert (Model.open(link, ca).thresholds, reported(link)) == (fixed, reported(study.link)), root.name
+
+
+def test_watch_that_was_killed_before_switching_its_link_switches_it(study, follow, tmp_path):
+    study.validate()
+    study.receiver.reconcile()
+    with patch.object(watch, "link_newest_state"):
+        follow()
+    assert [follow(), follow()] == [True, False]
+    assert "west" in reported(tmp_path / "served" / "current")
+
+
+def test_withdrawn_results_leave_the_disk_with_the_replaced_states(study, ca, monkeypatch):
+    for event in study.events:
+        event()
+        study.receiver.reconcile()
+    monkeypatch.setattr("datavector.release.states.GRACE_NS", 0)
+    study.receiver.reconcile()
+    assert [path.parent for path in study.link.parent.rglob(DESCRIPTION_FILE)] == [study.link.resolve()]
+    assert verify_release(study.link, ca).ok
+
+
+def test_saved_status_that_changes_nothing_in_the_release_builds_no_state(study):
+    before = study.link.resolve()
+    version = study.receiver.release()
+    assert finalise_release(version, study.receiver.store) == version
+    assert study.receiver.store.release(version.name) == before
+
+
+def test_outdated_status_does_not_make_a_finished_release_interim(study):
+    finalise_release(study.receiver.release().with_status(is_interim=True), study.receiver.store)
+    assert read_description(study.receiver.store.release(study.version))["interim"] is False
