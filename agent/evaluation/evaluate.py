@@ -158,7 +158,7 @@ def _run_counterpart(model: Model, images: DecodedImages, settings: AgentSetting
 
 def _write_predictions(comparison: Comparison, hospital: str, path: Path) -> None:
     records = comparison.images.records
-    logits = {MODEL_KEYS[name]: comparison.model_logits(name) for name in comparison.logits}
+    logits = {MODEL_KEYS[name]: values for name, values in comparison.masked_logits.items()}
     write_predictions(path, records, [hospital] * len(records), comparison.classes, logits, comparison.is_ood)
     print(f"{path}: names files and patients, and is for this hospital alone")
 

@@ -28,7 +28,7 @@ from datavector.evaluation.patient_counts import count_patients, softmax
 from datavector.evaluation.patient_ids import PatientIds
 from datavector.evaluation.roc import format_percent_interval, format_rate
 from datavector.evaluation.samples import Array, Mask, Samples, most_probable
-from datavector.evaluation.table import Figure, Table, evaluate, prevalence_adjusted, proportion
+from datavector.evaluation.table import Figure, Table, evaluate, proportion
 from datavector.inference.heatmap import Heatmap
 from datavector.inference.prevalence import Prevalence
 from datavector.labels import Classes, known_labels
@@ -217,23 +217,22 @@ class Comparison:
             return []
         untrained = self.untrained_classes()
         release = ON_OWN_CLASSES if untrained else RELEASE
-        logits = {release: self._mask_untrained(self.logits[RELEASE]), OWN_MODEL: self.model_logits(OWN_MODEL)}
+        logits = {release: self._mask(self.logits[RELEASE]), OWN_MODEL: self._mask(self.logits[OWN_MODEL])}
         table = evaluate(self._shared, logits, [(release, OWN_MODEL)], (BALANCED_ACCURACY, AUROC))
         return [figure for figure in table if figure.label not in untrained]
 
-    def _accuracy_figures(self) -> list[Figure]:
+    def _accuracy_figures(self) -> Iterator[Figure]:
         """Score all models, without and with adjustment to the hospital's prevalence."""
-        logits = {name: self.model_logits(name) for name in self.logits}
+        logits = self.masked_logits
         # Leave-one-out: an image's own label is not counted in its prior, since it would leak into its prediction.
         log_prior = np.log(self.prevalence.weights(self.classes, leave_out=self._accepted.labels))
         adjusted = {name: values + log_prior for name, values in logits.items()}
         adjusted[RELEASE] -= log_factors(self.odds_factors, self.classes)
         pairs = [(RELEASE, OWN_MODEL)] if OWN_MODEL in logits else []
-        return [
-            *evaluate(self._shared, logits, metrics=[ACCURACY]),
-            *prevalence_adjusted(evaluate(self._shared, adjusted, pairs, [ACCURACY])),
-            *prevalence_adjusted(evaluate(self._shared, {RELEASE: adjusted[RELEASE]}, metrics=[SENSITIVITY])),
-        ]
+        yield from evaluate(self._shared, logits, metrics=[ACCURACY])
+        for figure in evaluate(self._shared, adjusted, pairs, (ACCURACY, SENSITIVITY)):
+            if figure.metric == ACCURACY or (figure.model, figure.minus) == (RELEASE, ""):
+                yield figure._replace(metric=f"adjusted_{figure.metric}")
 
     def _subgroup_figures(self) -> Iterator[Figure]:
         for name, (mask, patients) in self.subgroups.items():
@@ -367,10 +366,8 @@ class Comparison:
 
     def threshold_results(self) -> list[ThresholdResult]:
         """Evaluate all thresholds of the release on these patients."""
-        results: list[ThresholdResult] = []
-        for label, is_positive, probabilities in self._patient_scores(self._accepted):
-            results += evaluate_thresholds(label, is_positive, probabilities, (self.points or {}).get(label, {}))
-        return results
+        points, classes = self.points or {}, self._patient_scores(self._accepted)
+        return [row for label, *sides in classes for row in evaluate_thresholds(label, *sides, points.get(label, {}))]
 
     def threshold_shortfalls(self) -> list[str]:
         """Describe the thresholds that perform significantly worse here than the release states."""
@@ -428,8 +425,8 @@ class Comparison:
         return PERSONALISED if is_personalised(self.version) else RELEASE
 
     def name_subject(self, text: str) -> str:
-        """Rename the release in a title or sentence without users' text, if the evaluated model is personalised."""
-        return text.replace(RELEASE, self.subject).replace(RELEASE.capitalize(), self.subject.capitalize())
+        """Rename the release in a model's name, if the evaluated model is personalised."""
+        return text.replace(RELEASE, self.subject)
 
     @cached_property
     def _held_out(self) -> HeldOut:
@@ -554,11 +551,12 @@ class Comparison:
         for label, column, positives, negatives in samples.sides:
             yield label, positives[positives | negatives], scores[positives | negatives, column]
 
-    def model_logits(self, name: str) -> FloatArray:
-        """Return a model's logits, for the own model with its untrained classes masked."""
-        return self._mask_untrained(self.logits[name]) if name == OWN_MODEL else self.logits[name]
+    @property
+    def masked_logits(self) -> dict[str, FloatArray]:
+        """The models' logits, for the own model with its untrained classes masked."""
+        return {name: self._mask(logits) if name == OWN_MODEL else logits for name, logits in self.logits.items()}
 
-    def _mask_untrained(self, logits: FloatArray) -> FloatArray:
+    def _mask(self, logits: FloatArray) -> FloatArray:
         return np.where(self._held_out.own_classes, logits, MASKED_LOGIT)
 
 

@@ -50,9 +50,8 @@ class PositiveRate(NamedTuple):
 
     def format(self) -> str:
         """Format the count and the rate, such as "8 of 10: 80 % (49 to 94)"."""
-        return (
-            f"{self.flagged} of {self.patients}: {format_percent_interval(self.rate)}" if self.rate else "nobody here"
-        )
+        counts = f"{self.flagged} of {self.patients}"
+        return f"{counts}: {format_percent_interval(self.rate)}" if self.rate else "nobody here"
 
     def format_stated(self) -> str:
         """Format the stated rate: "95 %" for a target, "32 % (23 to 42)" for a measurement, "" for none."""
@@ -114,13 +113,9 @@ def evaluate_thresholds(
     for threshold in sorted({point["threshold"] for point in points.values()}):
         names = [name for name, point in points.items() if point["threshold"] == threshold]
         point = points[names[0]]
-        sensitivity = _lowest_target(names, TARGET_TRUE_POSITIVE_RATE)
-        if not sensitivity and "sensitivity" in point:
-            sensitivity = Estimate(*point["sensitivity"])
-        false_positive_rate = _lowest_target(names, TARGET_FALSE_POSITIVE_RATE)
-        if not false_positive_rate and "specificity" in point:
-            value, low, high = point["specificity"]
-            false_positive_rate = Estimate(1 - value, 1 - high, 1 - low)
+        sensitivity = _stated_rate(names, TARGET_TRUE_POSITIVE_RATE, point.get("sensitivity", ()))
+        alarms = [1 - point["specificity"][index] for index in (0, 2, 1) if "specificity" in point]
+        false_positive_rate = _stated_rate(names, TARGET_FALSE_POSITIVE_RATE, alarms)
         is_flagged = scores >= threshold
         yield ThresholdResult(
             label,
@@ -131,10 +126,8 @@ def evaluate_thresholds(
         )
 
 
-def _lowest_target(names: Sequence[str], targets: Mapping[str, float]) -> Estimate | None:
-    """Return the lowest target among a threshold's names, as an interval of zero width; None if it has no target."""
-    rates = [targets[name] for name in names if name in targets]
-    if not rates:
-        return None
-    lowest = min(rates)
-    return Estimate(lowest, lowest, lowest)
+def _stated_rate(names: Sequence[str], targets: Mapping[str, float], measured: Sequence[float]) -> Estimate | None:
+    """Return the lowest target among a threshold's names, as an interval of zero width, or else any measured rate."""
+    if rates := [targets[name] for name in names if name in targets]:
+        return Estimate(*3 * [min(rates)])
+    return Estimate(*measured) if measured else None

@@ -114,8 +114,3 @@ def tabulate(model: str, result: Bootstrap, *, minus: str = "", subgroup: str = 
 def proportion(model: str, metric: str, count: int, total: int, label: str, threshold: str = "") -> list[Figure]:
     """Return the row of a class's rate that is counted elsewhere; none if `total` is 0."""
     return [Figure(model, metric, *wilson_estimate(count, total), label, total, threshold=threshold)] if total else []
-
-
-def prevalence_adjusted(table: Table) -> list[Figure]:
-    """Rename the metrics of logits to which a hospital's log prior was added, such as "adjusted_accuracy"."""
-    return [figure._replace(metric=f"adjusted_{figure.metric}") for figure in table]

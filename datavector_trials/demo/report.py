@@ -24,8 +24,6 @@ from datavector_trials.simulation.report.comparisons import ModelLogits, compare
 from datavector_trials.simulation.report.results import BEST_HOSPITAL, SimulationResult, alone_name
 
 BASELINES = {BEST_HOSPITAL: "the best hospital's own model", FED3R: "a linear probe on all hospitals' images"}
-# `kind` in report.json
-JSON_KINDS = {RowKind.BASE: "site", RowKind.ALONE: "hospital", RowKind.MERGED: "merged", RowKind.FED3R: "control"}
 
 
 def compare_models(
@@ -93,16 +91,7 @@ def describe_errors_at_home(state_folders: Iterable[Path], version: str) -> str:
 
 
 def write_report(result: SimulationResult, seconds: Mapping[Step, float], folder: Path) -> None:
-    """Write report.json and report.png."""
-    models = [
-        {
-            "model": row.model,
-            "kind": JSON_KINDS[row.kind],
-            "accuracy": row.accuracy.value,
-            "balanced_accuracy": row.balanced_accuracy.value,
-        }
-        for row in result.rows
-    ]
+    """Write report.png, and report.json, which is a simulation's results.json with the steps' durations."""
     durations = {step.value: round(duration, 1) for step, duration in seconds.items()}
-    write_json(folder / "report.json", {"models": models, "test_images": result.test_images, "seconds": durations})
+    write_json(folder / "report.json", result.to_dict() | {"seconds": durations})
     draw_chart(result, folder / "report.png")

@@ -12,10 +12,8 @@ from pathlib import Path
 import numpy as np
 
 from datavector.artifacts.base_model import BASE_WEIGHTS_FILE
-from datavector.artifacts.safetensors_io import FloatArray
 from datavector.errors import ArtifactError, DataVectorError
 from datavector.evaluation.bootstrap import ACCURACY, bootstrap
-from datavector.inference.prevalence import Prevalence
 from datavector.personalisation.choice import METHOD_VERSION
 from datavector.training.cpu_time import training_cost
 from datavector.utils.console import ProgressCallback, format_count, print_line, progress
@@ -124,7 +122,7 @@ class Experiment:
             notes += [f"{step.label}: {note}" for note in json.loads(step.result.with_suffix(".json").read_bytes())]
         curves = [point for step in steps for path in step.curves for point in load_curve(path)]
         evaluator = self.federation.evaluator
-        result = compare(evaluator.samples, self.logits(kinds), self.titles, self._log_prior())
+        result = compare(evaluator.samples, self.logits(kinds), self.titles)
         return with_verdict(replace(result, notes=notes, curves=curves, patient_ids=evaluator.patient_ids))
 
     def logits(self, kinds: Collection[RowKind]) -> list[ModelLogits]:
@@ -167,15 +165,6 @@ class Experiment:
                 if step.kind is not None and is_file(step.result):
                     scores = bootstrap(self.federation.evaluator.samples, np.load(step.result), [ACCURACY])
                     print_line(f"      accuracy, %: {format_estimate(scores.estimate(ACCURACY))}")
-
-    def _log_prior(self) -> FloatArray:
-        """Return for each test sample the log prior that adjusts a model to its hospital's training patients."""
-        samples = self.federation.evaluator.samples
-        log_prior = np.zeros((len(samples.labels), len(samples.classes)), dtype=np.float32)
-        for name, hospital in self.federation.hospitals.items():
-            prevalence = Prevalence.count(hospital.train.records, samples.classes, name)
-            log_prior[samples.is_at(name)] = np.log(prevalence.weights(samples.classes))
-        return log_prior
 
     def _personalisation(self) -> Step:
         federation = self.federation

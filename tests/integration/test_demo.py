@@ -47,14 +47,14 @@ def finished_demo(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Pa
 def test_demo_produces_verified_release_and_report(finished_demo: tuple[Path, str]):
     folder, output = finished_demo
     report = json.loads((folder / "out" / "report.json").read_text())
-    assert {row["model"]: row["kind"] for row in report["models"]} == {
-        "Base model": "site",
-        **{f"{name} alone": "hospital" for name in HOSPITALS},
+    assert {row["model"]: row["kind"] for row in report["rows"]} == {
+        "Base model": "base",
+        **{f"{name} alone": "alone" for name in HOSPITALS},
         **dict.fromkeys(("Merged, 3 hospitals", "Merged, after north withdrew", "Merged, after retraining"), "merged"),
-        FED3R: "control",
+        FED3R: "fed3r",
     }
-    assert all(0 <= row[figure] <= 1 for row in report["models"] for figure in ("accuracy", "balanced_accuracy"))
-    assert report["test_images"] == len(list((folder / "out" / "images" / "test").rglob("*.jpg")))
+    assert all(0 <= row[metric]["value"] <= 1 for row in report["rows"] for metric in ("accuracy", "balanced_accuracy"))
+    assert report["test"]["images"] == len(list((folder / "out" / "images" / "test").rglob("*.jpg")))
     assert report["seconds"]
     assert all(seconds >= 0 for seconds in report["seconds"].values())
     for name in HOSPITALS:

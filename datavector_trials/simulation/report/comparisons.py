@@ -5,13 +5,13 @@ from dataclasses import replace
 from typing import NamedTuple
 
 import numpy as np
-from numpy.typing import NDArray
 
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.evaluation.bootstrap import ACCURACY, AUROC, AUROC_WITHIN, Bootstrap, bootstrap
 from datavector.evaluation.class_pairs import find_unranked_pairs
 from datavector.evaluation.samples import Samples
-from datavector.evaluation.table import Figure, Table, evaluate, prevalence_adjusted, tabulate
+from datavector.evaluation.table import Figure, Table, evaluate, tabulate
+from datavector.labels import count_labels
 from datavector_trials.simulation.options import RowKind
 from datavector_trials.simulation.report.results import (
     AT_HOME,
@@ -43,17 +43,11 @@ class ModelLogits(NamedTuple):
     uploads: Uploads | None = None
 
 
-def compare(
-    test: Samples,
-    models: Sequence[ModelLogits],
-    titles: Mapping[str, str] | None = None,
-    log_prior: NDArray[np.floating] | None = None,
-) -> SimulationResult:
+def compare(test: Samples, models: Sequence[ModelLogits], titles: Mapping[str, str] | None = None) -> SimulationResult:
     """Evaluate models, which are in the table's order. The result has no verdict yet.
 
     Args:
         titles: the hospitals' names for readers, where these differ.
-        log_prior: for each sample, that of its hospital. It adds the prevalence-adjusted accuracy at home.
     """
     titles = titles or {}
     rows = [
@@ -67,28 +61,23 @@ def compare(
     alone = [model for model in models if model.hospital]
     if result.merged and alone and test.hospital_names:
         joined = {name: logits[name] for name in (result.merged.model, PERSONALISED) if name in logits}
-        figures += _at_home(test, joined, {model.hospital: model.logits for model in alone}, log_prior)
+        figures += _at_home(test, joined, {model.hospital: model.logits for model in alone})
         figures += _elsewhere(test, result.merged.model, logits, alone)
-    sites = [
-        Site(name, titles.get(name, name), len(set(test.subset(test.is_at(name)).patients)))
-        for name in test.hospital_names
-    ]
-    classes = test.classes
-    counts = [np.isin(range(len(classes)), test.labels[test.is_at(name)]) for name in test.hospital_names]
+    parts = {name: test.subset(test.is_at(name)) for name in test.hospital_names}
+    counts = [count_labels(part.labels, len(test.classes)) for part in parts.values()]
     return replace(
         result,
         table=Table(figure._replace(hospital=titles.get(figure.hospital, figure.hospital)) for figure in figures),
-        sites=sites,
-        unranked_pairs=[] if classes.is_multilabel else find_unranked_pairs(classes, counts),
+        sites=[Site(name, titles.get(name, name), len(set(part.patients))) for name, part in parts.items()],
+        unranked_pairs=[] if test.classes.is_multilabel else find_unranked_pairs(test.classes, counts),
     )
 
 
 def _differences(result: SimulationResult) -> Iterator[Figure]:
     """Yield each model minus the best hospital in each metric, and the last merged model minus its baselines."""
     alone = [row.bootstrap for row in result.rows if row.kind is RowKind.ALONE]
-    best = Bootstrap()
-    for metric in alone[0].metrics if alone else ():
-        best[metric, ""] = max(alone, key=lambda scores: scores.estimate(metric).value)[metric, ""]
+    winners = {(metric, ""): result.best_hospital(metric) for metric in (alone[0].metrics if alone else ())}
+    best = Bootstrap({key: row.bootstrap[key] for key, row in winners.items() if row})
     for row in result.rows:
         if row.kind is not RowKind.ALONE:
             yield from tabulate(row.model, row.bootstrap - best, minus=BEST_HOSPITAL)
@@ -104,26 +93,13 @@ def logits_at_home(test: Samples, alone: Mapping[str, FloatArray]) -> FloatArray
     return np.sum([test.is_at(name)[:, None] * logits for name, logits in alone.items()], axis=0)
 
 
-def _at_home(
-    test: Samples,
-    joined: Mapping[str, FloatArray],
-    alone: Mapping[str, FloatArray],
-    log_prior: NDArray[np.floating] | None,
-) -> list[Figure]:
+def _at_home(test: Samples, joined: Mapping[str, FloatArray], alone: Mapping[str, FloatArray]) -> Iterator[Figure]:
     """Compare models with each hospital alone on its own patients, and on those of all these hospitals together."""
-    home = test.at(alone)
     logits = {**joined, AT_HOME: logits_at_home(test, alone)}
-    pairs = [(name, AT_HOME) for name in joined]
-    # A pooled AUROC would rank one model's scores against another's.
-    figures = [
-        figure
-        for figure in evaluate(home, logits, pairs)
-        if AT_HOME in (figure.model, figure.minus) and (figure.hospital or figure.metric != AUROC)
-    ]
-    if log_prior is not None:
-        adjusted = {name: values + log_prior for name, values in logits.items() if name != PERSONALISED}
-        figures += prevalence_adjusted(evaluate(home, adjusted, pairs[:1], [ACCURACY]))
-    return figures
+    for figure in evaluate(test.at(alone), logits, [(name, AT_HOME) for name in joined]):
+        is_pooled = figure.metric == AUROC and not figure.hospital  # it ranks one model's scores against another's
+        if AT_HOME in (figure.model, figure.minus) and not is_pooled:
+            yield figure
 
 
 def _elsewhere(

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
 from enum import StrEnum
+from functools import partial
 from html import escape
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -30,6 +31,8 @@ FORMAT = "datavector-simulation/2"
 METRIC_TITLES = {ACCURACY: "Accuracy", BALANCED_ACCURACY: "Balanced accuracy", AUROC: "AUROC"}
 STRATIFIED_TITLES = {AUROC_WITHIN: "AUROC within hospitals", **METRIC_TITLES, AUROC: "Pooled AUROC"}
 TEXT_WIDTH = 116
+
+type Paragraph = TextTable | Sequence[str]
 
 # Names in the table that are no single model.
 PERSONALISED = "Personalised, at home"
@@ -147,30 +150,16 @@ class Timeline:
     notes: Sequence[str]
 
     def tables(self, metric_titles: Iterable[str]) -> list[TextTable]:
-        releases = [
-            [
-                format_time(release.time),
-                " + ".join(map(str, release.vectors)),
-                "yes" if release.is_served else "no",
-                *map(format_estimate, release.row.estimates.values()),
-            ]
-            for release in self.releases
-        ]
-        costs = [
-            [name, str(trainings), str(connections), f"{up:,.1f}", f"{down:,.1f}"]
-            for name, trainings, connections, up, down in self.hospitals
-        ]
+        releases = []
+        for time, row, vectors, is_served in self.releases:
+            figures = map(format_estimate, row.estimates.values())
+            releases.append([format_time(time), " + ".join(map(str, vectors)), "yes" if is_served else "no", *figures])
+        costs = [[name, *map(str, counts), f"{up:,.1f}", f"{down:,.1f}"] for name, *counts, up, down in self.hospitals]
+        caption = "Every release of the schedule, with its vectors by generation. In %, with 95% confidence intervals:"
+        cost_header = ["Hospital", "Trainings", "Connections", "MB up", "MB down"]
         return [
-            TextTable(
-                "Every release of the schedule, with its vectors by generation. In %, with 95% confidence intervals:",
-                ["Time", "Vectors", "Served", *metric_titles],
-                releases,
-            ),
-            TextTable(
-                "Each hospital's work in the schedule:",
-                ["Hospital", "Trainings", "Connections", "MB up", "MB down"],
-                costs,
-            ),
+            TextTable(caption, ["Time", "Vectors", "Served", *metric_titles], releases),
+            TextTable("Each hospital's work in the schedule:", cost_header, costs),
         ]
 
     def to_dict(self) -> dict[str, Any]:
@@ -239,7 +228,8 @@ class SimulationResult:
     @property
     def matrix_models(self) -> list[str]:
         """The rows of the cross-site matrix; none if no class has an AUROC within hospitals."""
-        return [row.model for row in self.table if row.metric == AUROC_WITHIN and _is_of_model(row)]
+        models = dict.fromkeys(figure.model for figure in self.table if figure.model != AT_HOME)
+        return [model for model in models if self.table.get(model, AUROC_WITHIN)]
 
     @property
     def gains(self) -> dict[Question, Gain]:
@@ -257,30 +247,20 @@ class SimulationResult:
     def summary(self) -> str:
         """What the command prints: the answer, any schedule, the notes, the main table and the verdict."""
         main_table = self._matrix_table() if self.matrix_models else self._model_table()
-        return _to_text(
-            [self._answer_lines(), *self._schedule_tables(), self._note_lines(), main_table, self._verdict_lines()]
-        )
+        return _to_text([[self.answer], *self._schedule_tables(), self._note_lines(), main_table, self.verdict])
 
     def __repr__(self) -> str:
-        main_table, *details = self._tables()
-        return _to_text([self._answer_lines(), main_table, self._verdict_lines(), *details, self._note_lines()])
+        return _to_text(self._paragraphs())
 
     def _repr_html_(self) -> str:
-        """The tables, the verdict and the notes, as a notebook shows them."""
-        main_table, *details = (table.to_html() for table in self._tables())
-        verdict, notes = ([f"<p>{escape(line)}</p>" for line in lines] for lines in (self.verdict, self._note_lines()))
-        return "".join([f"<p>{escape(self.answer)}</p>", main_table, *verdict, *details, *notes])
-
-    def _answer_lines(self) -> list[str]:
-        return textwrap.wrap(self.answer, TEXT_WIDTH)
+        """The same, as a notebook shows it."""
+        return "".join(
+            part.to_html() if isinstance(part, TextTable) else "".join(f"<p>{escape(line)}</p>" for line in part)
+            for part in self._paragraphs()
+        )
 
     def _note_lines(self) -> list[str]:
         return [f"Note: {note}" for note in self.notes]
-
-    def _verdict_lines(self) -> list[str]:
-        return [
-            textwrap.fill(line, TEXT_WIDTH, subsequent_indent="  ", break_on_hyphens=False) for line in self.verdict
-        ]
 
     @property
     def _titles(self) -> Mapping[str, str]:
@@ -294,22 +274,19 @@ class SimulationResult:
     def _schedule_tables(self) -> list[TextTable]:
         return [table for table in self.timeline.tables(self._titles.values()) if table.lines] if self.timeline else []
 
-    def _tables(self) -> list[TextTable]:
-        at_home = {PERSONALISED, AT_HOME, self.merged and self.merged.model}
-        details = [
-            _pivot(
-                "Differences. In points, with paired intervals:",
-                [figure for figure in self.table if figure.minus and not figure.hospital],
-                self._titles,
-            ),
-            _pivot(
-                f"Each hospital alone and the last merged model, on its own test {self._noun}. In % and points:",
-                [figure for figure in self.table if figure.hospital and figure.model in at_home],
-                METRIC_TITLES,
-            ),
+    def _paragraphs(self) -> list[Paragraph]:
+        shown = {PERSONALISED, AT_HOME, self.merged and self.merged.model}
+        at_home = [figure for figure in self.table if figure.hospital and figure.model in shown]
+        differences = [figure for figure in self.table if figure.minus and not figure.hospital]
+        caption = f"Each hospital alone and the last merged model, on its own test {self._noun}. In % and points:"
+        main_table, *details = [
+            *([self._matrix_table()] if self.matrix_models else []),
+            self._model_table(),
+            _pivot("Differences. In points, with paired intervals:", differences, self._titles),
+            _pivot(caption, at_home, METRIC_TITLES),
         ]
-        matrix = [self._matrix_table()] if self.matrix_models else []
-        return [*matrix, self._model_table(), *(table for table in details if table.lines), *self._schedule_tables()]
+        details = [table for table in details if table.lines]
+        return [[self.answer], main_table, self.verdict, *details, *self._schedule_tables(), self._note_lines()]
 
     def matrix_row(self, model: str) -> list[Figure | None]:
         """Return a model's AUROC at each site, and then that within all of them."""
@@ -387,11 +364,6 @@ class SimulationResult:
         return content | {"timeline": self.timeline.to_dict()} if self.timeline else content
 
 
-def _is_of_model(figure: Figure) -> bool:
-    """Whether a figure is that of one of the simulation's models, on all classes."""
-    return not (figure.label or figure.minus or figure.model == AT_HOME)
-
-
 def _pivot(caption: str, figures: Iterable[Figure], titles: Mapping[str, str]) -> TextTable:
     """Lay figures out with a column for each metric, and a line for each model or difference, by hospital."""
     cells = defaultdict[tuple[str, str], dict[str, str]](dict)
@@ -400,14 +372,14 @@ def _pivot(caption: str, figures: Iterable[Figure], titles: Mapping[str, str]) -
             name = f"{figure.model} minus: {figure.minus}" if figure.minus else figure.model
             format_cell = format_difference if figure.minus else format_estimate
             cells[name, figure.hospital or figure.subgroup or "all"][figure.metric] = format_cell(figure.estimate)
-    titles = {**titles, "adjusted_accuracy": "Accuracy, adjusted to prevalence"}
     lines = [[*key, *(by_metric.get(metric, "") for metric in titles)] for key, by_metric in cells.items()]
     return TextTable(caption, ["Model", "Patients", *titles.values()], lines)
 
 
-def _to_text(paragraphs: Iterable[TextTable | list[str]]) -> str:
-    texts = (part.to_text() if isinstance(part, TextTable) else "\n".join(part) for part in paragraphs if part)
-    return "\n\n".join(texts)
+def _to_text(paragraphs: Iterable[Paragraph]) -> str:
+    wrap = partial(textwrap.fill, width=TEXT_WIDTH, subsequent_indent="  ", break_on_hyphens=False)
+    texts = (part.to_text() if isinstance(part, TextTable) else "\n".join(map(wrap, part)) for part in paragraphs)
+    return "\n\n".join(filter(None, texts))
 
 
 def format_estimate(estimate: Estimate | None) -> str:
