@@ -445,7 +445,8 @@ class Comparison:
     @cached_property
     def personalised(self) -> CrossValidation | None:
         """A preview of what the setting `personalised_model` would give; None if it would give no model."""
-        if self.subject != RELEASE or not self.is_independent or self._held_out.why_unusable():
+        can_combine = self.subject == RELEASE and OWN_MODEL in self.logits
+        if not (can_combine and self.is_independent) or self._held_out.why_unusable():
             return None
         preview = CrossValidation.run(self._held_out)
         return replace(preview, changes=()) if self.is_ood is None else preview  # no detector, no decisions

@@ -72,7 +72,8 @@ def _choose_model(overview: Overview, faults: Mapping[str, str]) -> tuple[str, s
         reasons += [f"{name} {faults[name]}" for name in ([RELEASE] if overview.is_preview else faults) if faults[name]]
         return "", f"Do not serve yet, as {', and '.join(reasons)}"
     if PERSONALISED not in faults:
-        return RELEASE, f"Serve {RELEASE}, as no personalised model can be judged on these patients"
+        reason = ", as no personalised model can be judged on these patients" if OWN_MODEL in overview.models else ""
+        return RELEASE, f"Serve {RELEASE}{reason}"
     if faults[PERSONALISED]:
         return RELEASE, f"Serve {RELEASE}, as {PERSONALISED} {faults[PERSONALISED]}"
     if faults.get(RELEASE) == "" and overview.gain(PERSONALISED, RELEASE).outcome is Outcome.WORSE:

@@ -333,3 +333,12 @@ def test_headline_gain_is_the_difference_in_the_table_despite_abstentions():
     comparison = replace(comparison, is_ood=np.arange(90) >= 75)
     release, local = (comparison.table.get(name, "balanced_accuracy").value for name in (RELEASE, OWN_MODEL))
     assert gain_of(comparison)[0] == pytest.approx(release - local)
+
+
+def test_without_an_own_model_nothing_is_said_of_a_personalised_one(tmp_path: Path):
+    comparison = replace(make_comparison(release=confident_logits(85), base=confident_logits(40)), is_independent=True)
+    comparison.write(tmp_path / "page.html")
+    write_tables(comparison, tmp_path / "page.html")
+    assert [*comparison.overview.models] == [RELEASE]
+    assert "personalised" not in text_of((tmp_path / "page.html").read_text(encoding="utf-8"))
+    assert "personalised" not in (tmp_path / "page.metrics.csv").read_text(encoding="utf-8")

@@ -122,7 +122,7 @@ RULES = {
     ),
     "four with a finding are refused": (
         compare_findings(SAMPLES < 4),
-        "Serve the release, as no personalised model can be judged on these patients....",
+        "Serve the release....",
     ),
     "most without a finding are refused": (
         compare_findings((SAMPLES > 6) & ((SAMPLES % 2 == 0) | (SAMPLES > 70))),
@@ -131,6 +131,11 @@ RULES = {
     "two of each patient's three images are refused": (
         compare(None, 0, None, patients=[f"p{sample % 30}" for sample in SAMPLES], release_abstains=first_of(0, 20)),
         f"{NOT_YET} refuses 7 of 10 patients with a.",
+    ),
+    "no own model": (compare(None, 10, None), "Serve the release."),
+    "no personalised model": (
+        compare(30, 10, None),
+        "Serve the release, as no personalised model can be judged on these patients.",
     ),
     "slightly worse personalised model": (compare(30, 10, 11), SERVE),
     "clearly worse personalised model": (
