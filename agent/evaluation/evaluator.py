@@ -54,6 +54,7 @@ from datavector.labels import UNKNOWN, encode_labels, keep_classes
 from datavector.personalisation.overview import OWN_MODEL, RELEASE
 from datavector.release.graph.ood import OodDetector
 from datavector.training.inference import ModelOutputs, build_on_device, run_inference
+from datavector.utils.names import spell_as
 from datavector.utils.paths import glob
 from datavector.wire.causes import Cause
 from datavector.wire.evaluation_reports import write_evaluation
@@ -228,6 +229,7 @@ class ReleaseEvaluator:
             is_ood=is_ood,
             key_images=key_images,
             explain=explain,
+            critical=spell_as(poll.critical, classes.output_names),
             suppressed=untrained,
             is_independent=self._is_test_set_independent,
         )

@@ -646,6 +646,7 @@ class Receiver:
         reply.base_digest = version.spec.base_model_ref
         reply.weights.CopyFrom(weights)
         reply.generation = version.spec.generation
+        reply.critical = view.policy.spec.about.critical
         reply.untrained.extend((self.store.report(version.name) or {}).get("untrained", ()))
         if detector:
             reply.detector.CopyFrom(detector)

@@ -129,3 +129,8 @@ def display_name(path: Path) -> str:
 def short_id(path: Path) -> str:
     """Return a short, unsalted hash of the absolute path, such as "image 3f2a9c1b"."""
     return f"image {hashlib.sha256(os.fsencode(path.absolute())).hexdigest()[:8]}"
+
+
+def spell_as(label: str, labels: Iterable[str]) -> str:
+    """Return the one of `labels` that a typed label stands for, or else the typed label."""
+    return next((known for known in labels if label and normalize_label(known) == normalize_label(label)), label)

@@ -74,6 +74,7 @@ class PollReply:
         notices: the hospital's work that is not used.
         evaluated: the versions of which the aggregator has the hospital's evaluation results.
         untrained: the classes that the release never predicts.
+        critical: the class that must not be overlooked, as the policy spells it; "" for none.
     """
 
     version: str
@@ -92,6 +93,7 @@ class PollReply:
     notices: tuple[Notice, ...]
     evaluated: frozenset[str]
     untrained: frozenset[str]
+    critical: str
 
     @classmethod
     def from_message(cls, message: PollResponse) -> PollReply:
@@ -112,6 +114,7 @@ class PollReply:
             notices=tuple(message.notices),
             evaluated=frozenset(message.evaluated),
             untrained=frozenset(message.untrained),
+            critical=message.critical,
         )
 
 

@@ -365,7 +365,7 @@ class AgentLimits(_message.Message):
     def __init__(self, retraining_refusal: _Optional[str] = ..., max_generation: _Optional[int] = ..., evaluation_refusal: _Optional[str] = ..., digest: _Optional[str] = ..., failure: _Optional[str] = ..., training_refusal: _Optional[str] = ...) -> None: ...
 
 class BeginVisitReply(_message.Message):
-    __slots__ = ("version", "base_digest", "weights", "poll_seconds", "revoked", "network", "withdrawn", "anew", "alone", "detector", "next_update", "notices", "evaluated", "untrained", "awaits_withdrawals", "generation", "account")
+    __slots__ = ("version", "base_digest", "weights", "poll_seconds", "revoked", "network", "withdrawn", "anew", "alone", "detector", "next_update", "notices", "evaluated", "untrained", "critical", "awaits_withdrawals", "generation", "account")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     BASE_DIGEST_FIELD_NUMBER: _ClassVar[int]
     WEIGHTS_FIELD_NUMBER: _ClassVar[int]
@@ -380,6 +380,7 @@ class BeginVisitReply(_message.Message):
     NOTICES_FIELD_NUMBER: _ClassVar[int]
     EVALUATED_FIELD_NUMBER: _ClassVar[int]
     UNTRAINED_FIELD_NUMBER: _ClassVar[int]
+    CRITICAL_FIELD_NUMBER: _ClassVar[int]
     AWAITS_WITHDRAWALS_FIELD_NUMBER: _ClassVar[int]
     GENERATION_FIELD_NUMBER: _ClassVar[int]
     ACCOUNT_FIELD_NUMBER: _ClassVar[int]
@@ -397,10 +398,11 @@ class BeginVisitReply(_message.Message):
     notices: _containers.RepeatedCompositeFieldContainer[Notice]
     evaluated: _containers.RepeatedScalarFieldContainer[str]
     untrained: _containers.RepeatedScalarFieldContainer[str]
+    critical: str
     awaits_withdrawals: bool
     generation: int
     account: Account
-    def __init__(self, version: _Optional[str] = ..., base_digest: _Optional[str] = ..., weights: _Optional[_Union[FileInfo, _Mapping]] = ..., poll_seconds: _Optional[int] = ..., revoked: _Optional[_Iterable[str]] = ..., network: _Optional[_Union[Network, _Mapping]] = ..., withdrawn: _Optional[_Union[Withdrawn, _Mapping]] = ..., anew: _Optional[_Union[Network, _Mapping]] = ..., alone: _Optional[bool] = ..., detector: _Optional[_Union[Detector, _Mapping]] = ..., next_update: _Optional[_Union[NextUpdate, _Mapping]] = ..., notices: _Optional[_Iterable[_Union[Notice, _Mapping]]] = ..., evaluated: _Optional[_Iterable[str]] = ..., untrained: _Optional[_Iterable[str]] = ..., awaits_withdrawals: _Optional[bool] = ..., generation: _Optional[int] = ..., account: _Optional[_Union[Account, _Mapping]] = ...) -> None: ...
+    def __init__(self, version: _Optional[str] = ..., base_digest: _Optional[str] = ..., weights: _Optional[_Union[FileInfo, _Mapping]] = ..., poll_seconds: _Optional[int] = ..., revoked: _Optional[_Iterable[str]] = ..., network: _Optional[_Union[Network, _Mapping]] = ..., withdrawn: _Optional[_Union[Withdrawn, _Mapping]] = ..., anew: _Optional[_Union[Network, _Mapping]] = ..., alone: _Optional[bool] = ..., detector: _Optional[_Union[Detector, _Mapping]] = ..., next_update: _Optional[_Union[NextUpdate, _Mapping]] = ..., notices: _Optional[_Iterable[_Union[Notice, _Mapping]]] = ..., evaluated: _Optional[_Iterable[str]] = ..., untrained: _Optional[_Iterable[str]] = ..., critical: _Optional[str] = ..., awaits_withdrawals: _Optional[bool] = ..., generation: _Optional[int] = ..., account: _Optional[_Union[Account, _Mapping]] = ...) -> None: ...
 
 class Notice(_message.Message):
     __slots__ = ("work", "subject", "reason")

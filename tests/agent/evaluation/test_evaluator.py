@@ -5,6 +5,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -18,6 +19,7 @@ from datavector.artifacts.safetensors_io import FLOAT
 from datavector.backbones.factory import build_model, load_weights
 from datavector.data import DecodedImages
 from datavector.evaluation.patient_counts import PatientFlow, evaluate_logits
+from datavector.personalisation.advice import advise
 from datavector.release.graph.ood import OodDetector
 from datavector.training.inference import run_inference
 from datavector.wire.causes import Cause
@@ -270,3 +272,14 @@ def test_daily_evaluation_limit_is_enforced_and_excludes_refusals(aggregator, ev
     offer.base_digest = f"sha256:{'0' * 64}"
     refusal_reason(aggregator, evaluate(offer, max_per_day=2))
     assert evaluate(offer, max_per_day=2) != "enough", "refusals do not count"
+
+
+def test_agents_page_heeds_the_policys_critical_class(aggregator, evaluate):
+    aggregator.release()
+    (policy,) = aggregator.receiver.records.policies()
+    spec = policy.spec.model_copy(update={"about": policy.spec.about.model_copy(update={"critical": "BRIGHT"})})
+    aggregator.receiver.registry.restore([policy.model_copy(update={"spec": spec})])
+    aggregator.receiver.publish()
+    with patch("agent.evaluation.model_comparison.advise", wraps=advise) as spy:
+        evaluate(aggregator.client.poll())
+    assert spy.call_args.kwargs["critical"] == "bright"

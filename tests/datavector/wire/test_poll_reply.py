@@ -32,6 +32,7 @@ def test_every_field_is_translated():
         notices=[Notice(subject="skin-1")],
         evaluated=["skin-1"],
         untrained=["nevus"],
+        critical="Melanoma",
         next_update=NextUpdate(number=2),
     )
     assert {field.name for field, _ in message.ListFields()} == set(PollResponse.DESCRIPTOR.fields_by_name)
@@ -47,6 +48,7 @@ def test_every_field_is_translated():
         notices=(Notice(subject="skin-1"),),
         evaluated=frozenset({"skin-1"}),
         untrained=frozenset({"nevus"}),
+        critical="Melanoma",
         next_update=NextUpdate(number=2),
         revoked=("skin-0",),
         withdrawn_vectors=frozenset({("sha256:base", "vector")}),
