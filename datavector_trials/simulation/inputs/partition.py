@@ -237,24 +237,26 @@ def _source_names(paths: Sequence[Path]) -> list[str]:
 def _hold_out_patients(
     by_hospital: Mapping[str, Sequence[ImageRecord]], classes: Classes, share: float
 ) -> dict[str, list[ImageRecord]]:
-    """Mark a share of each class's patients as "test"."""
+    """Mark a share of each class's patients as "test", but none who has a row without a hospital."""
     # Without a patient ID the study or file stands for the patient. Hospitals and folders may number their files alike.
     pooled = [
         replace(record, group=record.group or f"{name}/{key}")
         for name, records in by_hospital.items()
         for record, key in zip(records, patient_keys(records, min_path_parts=2), strict=True)
     ]
-    divided = join_patients(ImageDataset(pooled, classes).identified(ANY_INPUT)).with_splits(
-        validation=0, seed=0, test=share
-    )
+    joined = join_patients(ImageDataset(pooled, classes).identified(ANY_INPUT))
+    unassigned = {record.image_refs for record in by_hospital.get("", ())}
+    reference_patients = {record.patient for record in joined if record.image_refs in unassigned}
+    candidates = [record for record in joined if record.patient not in reference_patients]
+    divided = replace(joined, records=candidates).with_splits(validation=0, seed=0, test=share)
     held_out = {record.image_refs for record in divided.subset("test")}
     if not classes.have_contrast(count_classes(divided.subset("test"))):
         patients = Counter(
-            label for label, _ in {(label, record.patient) for record in pooled for label in record.labels}
+            label for label, _ in {(label, record.patient) for record in candidates for label in record.labels}
         )
         class_sizes = [f"{label!r} has {format_count(count, 'patient')}" for label, count in sorted(patients.items())]
         raise DataError(
-            f"{format_count(len(pooled), classes.unit)} are too few to hold out test patients: "
+            f"{format_count(len(candidates), classes.unit)} are too few to hold out test patients: "
             f"the class {format_list(class_sizes)}",
             remedy=f"give test images with --test, or at least {math.ceil(MIN_TEST_PATIENTS_PER_CLASS / share)} "
             "patients of each class. If these are not your classes, give the folder that directly holds the class "

@@ -82,8 +82,21 @@ def test_manifest_rows_without_hospital_go_to_aggregator(images, tmp_path):
     )
     partition = read_partition(Sources([manifest], hospital_column="site"), ManifestOptions(), AGENT_SETTINGS)
     assert [*partition.hospitals] == ["b", "klinik-sud"]
-    assert len(partition.aggregator) >= 30
+    assert paths(partition.aggregator) == {*sorted(images.rglob("*.png"))[::3]}
     assert not paths(partition.aggregator) & paths(partition.test)
+
+
+def test_patient_with_a_reference_row_is_not_held_out(images, tmp_path):
+    """Every sixth image is in the reference set, and is of the same patient as the next."""
+    files = sorted(images.rglob("*.png"))
+    rows = [
+        f"{file},{file.parent.name},p{number + (number % 6 == 0)},{'ab'[number % 2] if number % 6 else ''}"
+        for number, file in enumerate(files)
+    ]
+    (tmp_path / "all.csv").write_text("\n".join(["file,label,patient,hospital", *rows]))
+    partition = read_partition(Sources([tmp_path / "all.csv"]), ManifestOptions(), AGENT_SETTINGS)
+    assert partition.test
+    assert not paths(partition.test) & {*files[::6], *files[1::6]}
 
 
 def test_missing_hospital_column_error_lists_available_columns(images, tmp_path):
