@@ -6,6 +6,7 @@ The own model is the hospital's own fine-tuned copy of the base model.
 `comparison.html`.
 """
 
+import os
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -293,12 +294,14 @@ class Comparison:
         if self.is_ood is None:
             text = f"It has no out-of-distribution detector. {weakest}"
             return Verdict("warn", f"{self.subject.capitalize()} makes no decisions", text)
-        if not self.decisions:
-            text = (
-                "They need thresholds, which come from the hospitals' evaluations. Once the release has some, fetch it "
-                f"and run datavector evaluate. {weakest}"
+        if self.points is None:
+            text = f"This page is written before the release gets its thresholds. {weakest}"
+            return Verdict(
+                "plain", "To see the decisions, fetch the finished release and run datavector evaluate", text
             )
-            return Verdict("plain", "The release's decisions are not known yet", text)
+        if not self.decisions:
+            text = f"It has no thresholds, which come from the hospitals' evaluations. {weakest}"
+            return Verdict("warn", f"{self.subject.capitalize()} makes no decisions", text)
         first = self.decisions[0]
         text = f"Of {first.describe_others(self.total_noun)}."
         by_image = self.image_decisions[0]
@@ -489,6 +492,12 @@ class Comparison:
             for label, points in (self.points or {}).items()
         }
 
+    @cached_property
+    def image_folder(self) -> str:
+        """The folder that has all images."""
+        files = (path for record in self.images.records for path, _ in record.image_refs)
+        return os.path.commonpath({os.path.dirname(os.path.abspath(path)) for path in files})  # noqa: PTH100, PTH120
+
     def error_examples(self) -> list[ErrorExample]:
         """List the release's most confident errors. A case is represented by its most influential image."""
         samples, labels, predictions, confidences = self._errors()
@@ -499,12 +508,13 @@ class Comparison:
             image_index = samples[index]
             if self.key_images is not None:
                 image_index = self.key_images[samples[index], predictions[index]]
-            path, frame = sources[image_index]
+            file, frame = sources[image_index]
+            path = os.path.relpath(file, self.image_folder)
             square = self.images.images[int(image_index)].numpy()
             examples.append(
                 ErrorExample(
                     image_url=png_data_url(square),
-                    name=f"{path}, frame {frame}" if frame else str(path),
+                    name=f"{path}, frame {frame}" if frame else path,
                     label=self.classes[labels[index]],
                     prediction=self.classes[predictions[index]],
                     confidence=confidences[index],

@@ -342,3 +342,11 @@ def test_without_an_own_model_nothing_is_said_of_a_personalised_one(tmp_path: Pa
     assert [*comparison.overview.models] == [RELEASE]
     assert "personalised" not in text_of((tmp_path / "page.html").read_text(encoding="utf-8"))
     assert "personalised" not in (tmp_path / "page.metrics.csv").read_text(encoding="utf-8")
+
+
+def test_errors_are_named_below_the_folder_of_all_images():
+    paths = [Path(f"/study/north/../images/{record.label}/{index}.png") for index, record in enumerate(IMAGES.records)]
+    records = tuple(replace(record, path=path) for record, path in zip(IMAGES.records, paths, strict=True))
+    comparison = replace(make_comparison(release=confident_logits(89)), images=replace(IMAGES, records=records))
+    assert comparison.image_folder == "/study/images"
+    assert [example.name for example in comparison.error_examples()] == ["bright/89.png"]
