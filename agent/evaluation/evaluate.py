@@ -134,6 +134,12 @@ def evaluate(
     comparison.write(page)
     write_tables(comparison, page)
     print("{} and {}: the figures".format(*table_paths(page)))
+    curves_file = page.with_suffix(".curves.svg")
+    if comparison.curves():
+        comparison.write_curves(curves_file)
+        print(f"{curves_file}: ROC curves and calibration plots")
+    else:
+        curves_file.unlink(missing_ok=True)
     predictions_file = page.with_suffix(f".{PREDICTIONS_FILE}")
     if predictions:
         _write_predictions(comparison, settings.hospital or Identity.read(state).hospital, predictions_file)

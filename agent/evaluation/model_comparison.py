@@ -18,10 +18,11 @@ import numpy as np
 from numpy.typing import NDArray
 from PIL import Image
 
+from agent.evaluation.curves import Curves
 from agent.evaluation.threshold_check import OperatingPoints, ThresholdResult, evaluate_thresholds
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.data import DecodedImages
-from datavector.evaluation.bootstrap import ACCURACY, AUROC, BALANCED_ACCURACY, SENSITIVITY, SPECIFICITY
+from datavector.evaluation.bootstrap import ACCURACY, AUROC, BALANCED_ACCURACY, BRIER_SCORE, SENSITIVITY, SPECIFICITY
 from datavector.evaluation.classification import confusion_matrix
 from datavector.evaluation.decisions import MIN_GOOD_SENSITIVITY, ClassDecisions, DecisionCounts, describe_averaging
 from datavector.evaluation.gain import Outcome, format_difference
@@ -53,6 +54,7 @@ from datavector.utils.console import format_count, format_list
 from datavector.utils.fs import atomic_write
 
 ON_OWN_CLASSES = f"{RELEASE}, restricted to what you trained"  # no command serves it, so it gets no verdict
+MODEL_METRICS = (BALANCED_ACCURACY, AUROC, BRIER_SCORE)
 MAX_ERROR_EXAMPLES = 60
 MAX_HEATMAPS = 12
 
@@ -198,7 +200,7 @@ class Comparison:
     def table(self) -> Table:
         """The figures on the samples that get a prediction. `overview` has those on all samples."""
         others = {name: logits for name, logits in self.logits.items() if name != OWN_MODEL}
-        figures = [*evaluate(self._accepted, others, metrics=(BALANCED_ACCURACY, AUROC, SENSITIVITY, SPECIFICITY))]
+        figures = [*evaluate(self._accepted, others, metrics=(*MODEL_METRICS, SENSITIVITY, SPECIFICITY))]
         figures += [*self._own_model_figures(), *self._accuracy_figures(), *self._subgroup_figures()]
         if self.is_ood is not None:
             for label, (refused, _), patients in self._count_abstentions(self._samples):
@@ -219,7 +221,7 @@ class Comparison:
         untrained = self.untrained_classes()
         release = ON_OWN_CLASSES if untrained else RELEASE
         logits = {release: self._mask(self.logits[RELEASE]), OWN_MODEL: self._mask(self.logits[OWN_MODEL])}
-        table = evaluate(self._shared, logits, [(release, OWN_MODEL)], (BALANCED_ACCURACY, AUROC))
+        table = evaluate(self._shared, logits, [(release, OWN_MODEL)], MODEL_METRICS)
         return [figure for figure in table if figure.label not in untrained]
 
     def _accuracy_figures(self) -> Iterator[Figure]:
@@ -376,16 +378,23 @@ class Comparison:
         """Describe the thresholds that perform significantly worse here than the release states."""
         return [sentence for result in self.threshold_results() for sentence in result.shortfalls()]
 
+    def curves(self) -> dict[str, Curves]:
+        """Compute the release's plots for each class or finding that has an AUROC."""
+        classes = self._patient_scores(self._accepted)
+        ranked = (entry for entry in classes if self.table.get(RELEASE, AUROC, label=entry[0]))
+        return {label: Curves.compute(is_positive, scores) for label, is_positive, scores in ranked}
+
     def model_lines(self) -> list[list[str]]:
-        """Format each model's balanced accuracy and mean AUROC, below a header."""
-        lines = [["model", "balanced accuracy", f"{self.class_nouns[1]} included", "mean AUROC"]]
+        """Format each model's MODEL_METRICS, below a header."""
+        lines = [["model", "balanced accuracy", f"{self.class_nouns[1]} included", "mean AUROC", "mean Brier score"]]
         for name in (RELEASE, ON_OWN_CLASSES, OWN_MODEL, BASE):
             if balanced := self.table.get(name, BALANCED_ACCURACY):
                 auroc = self.table.get(name, AUROC)
                 area = format_percent_interval(auroc and auroc.estimate)
                 area += f" over {auroc.classes}" if auroc and auroc.classes != balanced.classes else ""
                 accuracy = format_percent_interval(balanced.estimate, decimals=1)
-                lines.append([self.name_subject(name), accuracy, self._format_coverage(balanced), area])
+                brier = "{:.3f} ({:.3f} to {:.3f})".format(*self.table.estimate(name, BRIER_SCORE) or ())
+                lines.append([self.name_subject(name), accuracy, self._format_coverage(balanced), area, brier])
         return lines
 
     def subgroup_lines(self) -> list[list[str]]:
@@ -547,6 +556,11 @@ class Comparison:
         )
         with atomic_write(path, mode=0o600) as file:
             file.write(page.encode(errors="backslashreplace"))
+
+    def write_curves(self, path: Path) -> None:
+        """Write the page's ROC curves and calibration plots as an SVG file."""
+        with atomic_write(path, mode=0o600) as file:
+            file.write(render(Path(__file__).with_name("curves.html"), comparison=self, release=RELEASE).encode())
 
     def _errors(self) -> tuple[NDArray[np.int64], NDArray[np.int64], NDArray[np.int64], NDArray[np.float64]]:
         """Return the sample index, label, prediction and confidence of each of the release's errors."""

@@ -26,6 +26,7 @@ AUROC = "auroc"
 AUROC_WITHIN = "auroc_within"  # ranks only pairs of one hospital's patients; see `StratifiedScores`
 SENSITIVITY = "sensitivity"
 SPECIFICITY = "specificity"
+BRIER_SCORE = "brier_score"  # the mean squared error of a class's probability; lower is better
 METRICS = (AUROC_WITHIN, ACCURACY, BALANCED_ACCURACY, AUROC)
 
 Z_95 = 1.96
@@ -43,7 +44,7 @@ class Resampled:
         values: shape (1 + RESAMPLES,). The first is that of the test set itself; NaN if the metric is undefined.
         variance, paired_variance: the unseen variance of the metric, and of its difference from another model's.
         lowest: the least possible value.
-        samples: the denominator of a proportion.
+        samples: the denominator of a proportion or mean.
         classes: how many are in a mean over classes.
     """
 
@@ -110,8 +111,8 @@ def bootstrap(samples: Samples, logits: ArrayLike, metrics: Collection[str] = ME
     """Compute metrics from logits of shape (samples, classes).
 
     The most probable class is the prediction. Balanced accuracy is the mean recall of the classes that occur, if two
-    do. An AUROC is one-vs-rest, and needs MIN_AUROC_PATIENTS on each side; its mean is over the classes that have one.
-    AUROC_WITHIN is left out unless the samples name hospitals.
+    do. AUROC and Brier score are one-vs-rest, and are averaged over the classes that have one. An AUROC needs
+    MIN_AUROC_PATIENTS on each side. AUROC_WITHIN is left out unless the samples name hospitals.
     """
     scores = samples.scores(logits)
     return Bootstrap(
@@ -119,12 +120,12 @@ def bootstrap(samples: Samples, logits: ArrayLike, metrics: Collection[str] = ME
             (metric, label): resampled
             for metric in metrics
             if metric != AUROC_WITHIN or samples.hospital_names
-            for label, resampled in (_aurocs if metric in AUROC_WIDENING else _proportions)(samples, scores, metric)
+            for label, resampled in (_aurocs if metric in AUROC_WIDENING else _averages)(samples, scores, metric)
         }
     )
 
 
-def _proportions(samples: Samples, scores: Array, metric: str) -> Iterator[tuple[str, Resampled]]:
+def _averages(samples: Samples, scores: Array, metric: str) -> Iterator[tuple[str, Resampled]]:
     classes, labels = samples.classes, samples.entries.labels
     predictions, _ = most_probable(labels, scores, classes.softmax_size)
     is_correct = predictions == labels
@@ -135,6 +136,14 @@ def _proportions(samples: Samples, scores: Array, metric: str) -> Iterator[tuple
         is_scored &= has_competing_classes(is_scored, classes.softmax_size)
         recalls = [_average(samples, is_correct, labels == column) for column in np.flatnonzero(is_scored)]
         yield "", replace(Resampled.mean(recalls, are_classes=True), classes=int(is_scored[classes.output_slice].sum()))
+    elif metric == BRIER_SCORE:
+        by_class = {
+            label: _average(samples, (scores[:, column] - positives) ** 2, positives | negatives)
+            for label, column, positives, negatives in samples.sides
+            if positives.any() and samples.is_shared[column]
+        }
+        yield from by_class.items()
+        yield "", replace(Resampled.mean([*by_class.values()], are_classes=True), classes=len(by_class))
     else:
         for label, column, positives, negatives in samples.sides:
             side = positives if metric == SENSITIVITY else negatives

@@ -8,6 +8,7 @@ import stat
 from dataclasses import replace
 from pathlib import Path
 from unittest.mock import patch
+from xml.etree import ElementTree
 
 import numpy as np
 import pytest
@@ -15,16 +16,19 @@ import torch
 
 from agent.evaluation.baselines import run_baselines
 from agent.evaluation.comparison_tables import table_paths, write_tables
+from agent.evaluation.curves import Curves
 from agent.evaluation.model_comparison import ON_OWN_CLASSES, Comparison
 from datavector.backbones.factory import build_model, load_weights
 from datavector.evaluation.gain import Outcome
+from datavector.evaluation.patient_counts import softmax
 from datavector.inference.prevalence import Prevalence
-from datavector.labels import multilabel_classes
+from datavector.labels import Classes, multilabel_classes
 from datavector.personalisation.overview import BASE, OWN_MODEL, RELEASE
 from datavector.training.inference import run_inference
 from datavector.training.trainer import write_weights
 from tests.datavector.release.pages.page_checks import text_of
 from tests.datavector.training.samples import CLASSES, noisy_colours
+from tests.datavector_trials.simulation.report.reference_auroc import auroc_by_pairs
 
 IMAGES = noisy_colours(90, 4)
 IMAGES = replace(IMAGES, records=tuple(replace(record, subgroups={"sex": "female"}) for record in IMAGES.records))
@@ -140,7 +144,7 @@ def test_local_model_is_compared_only_on_classes_it_was_trained_on():
     comparison = replace(make_comparison(release=confident_logits(90), local=local_logits), training_counts=(30, 30, 0))
     assert gain_of(comparison) == (0, pytest.approx(0.06, abs=0.01))
     assert "has not learnt bright, which the AUROC leaves out" in comparison.overview.legend
-    assert [(name, accuracy[:5], classes) for name, accuracy, classes, _ in comparison.model_lines()[1:]] == [
+    assert [(name, accuracy[:5], classes) for name, accuracy, classes, *_ in comparison.model_lines()[1:]] == [
         (RELEASE, "100.0", "3 of 3"),
         (ON_OWN_CLASSES, "100.0", "2 of 3"),
         (OWN_MODEL, "100.0", "2 of 3"),
@@ -350,3 +354,32 @@ def test_errors_are_named_below_the_folder_of_all_images():
     comparison = replace(make_comparison(release=confident_logits(89)), images=replace(IMAGES, records=records))
     assert comparison.image_folder == "/study/images"
     assert [example.name for example in comparison.error_examples()] == ["bright/89.png"]
+
+
+def test_curves_and_brier_score_are_those_of_the_exact_scores(tmp_path: Path):
+    classes = Classes(["a & <b>", *CLASSES[1:]])
+    logits = np.round(confident_logits(90) / 8 + np.random.default_rng(0).normal(size=(90, 3)))  # with ties
+    comparison = Comparison("colours-1", classes, IMAGES, {RELEASE: logits}, Prevalence("", dict.fromkeys(classes, 9)))
+    scores = softmax(logits, 3)
+    truth = np.eye(3)[IMAGES.labels.numpy()]
+    assert comparison.table.get(RELEASE, "brier_score").value == pytest.approx(np.mean((scores - truth) ** 2))
+    for index, (label, (roc, calibration)) in enumerate(comparison.curves().items()):
+        alarms, sensitivities = np.transpose(roc)
+        assert (roc[0], roc[-1]) == ((0, 0), (1, 1))
+        assert np.trapezoid(sensitivities, alarms) == pytest.approx(
+            auroc_by_pairs(scores[:, index], truth[:, index] > 0)
+        )
+        brier = comparison.table.get(RELEASE, "brier_score", label=label).value
+        assert brier == pytest.approx(np.mean((scores - truth)[:, index] ** 2))
+        assert calibration[0][1].value < calibration[-1][1].value
+    comparison.write_curves(tmp_path / "curves.svg")
+    image = ElementTree.parse(tmp_path / "curves.svg")
+    assert len(image.findall(".//{*}polyline")) == 3
+    assert classes[0] in [text.text for text in image.iterfind(".//{*}text")]
+
+
+def test_calibration_plot_keeps_equal_scores_in_one_group():
+    scores = np.repeat([0.1, 0.8], [70, 30])
+    is_positive = np.isin(range(100), [*range(7), *range(70, 85)])
+    groups = Curves.compute(is_positive, scores).calibration
+    assert [(score, share.value) for score, share in groups] == [pytest.approx((0.1, 0.1)), pytest.approx((0.8, 0.5))]
