@@ -13,10 +13,10 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 import numpy as np
-from numpy.typing import ArrayLike, NDArray
+from numpy.typing import NDArray
 
 from datavector.errors import UsageError
-from datavector.evaluation.roc import MIN_AUROC_PATIENTS, Estimate
+from datavector.evaluation.roc import MIN_AUROC_PATIENTS, Estimate, student_t
 from datavector.evaluation.samples import RESAMPLES, Array, Mask, Samples, Sides, most_probable
 from datavector.labels import has_competing_classes
 
@@ -41,7 +41,8 @@ class Resampled:
     """One metric on a test set and on its resamples, which all models share.
 
     Attributes:
-        values: shape (1 + RESAMPLES,). The first is that of the test set itself; NaN if the metric is undefined.
+        values: shape (1 + RESAMPLES,), or (seeds, 1 + RESAMPLES) for a model that was trained several times. The first
+            is that of the test set itself; NaN if the metric is undefined.
         variance, paired_variance: the unseen variance of the metric, and of its difference from another model's.
         lowest: the least possible value.
         samples: the denominator of a proportion or mean.
@@ -57,13 +58,21 @@ class Resampled:
 
     @property
     def is_defined(self) -> bool:
-        return not math.isnan(self.values[0])
+        return not math.isnan(self.values.flat[0])
+
+    @property
+    def by_seed(self) -> Array:
+        return np.atleast_2d(self.values)[:, 0]
 
     @property
     def estimate(self) -> Estimate:
-        value = float(self.values[0])
-        percentiles = np.percentile(self.values[1:], (2.5, 97.5))
-        below, above = np.sqrt((percentiles - value) ** 2 + Z_95**2 * self.variance).tolist()
+        """The mean over the seeds. Its t interval is added to that over patients, as an independent error."""
+        value, seeds = float(self.by_seed.mean()), len(self.by_seed)
+        percentiles = np.percentile(np.atleast_2d(self.values)[:, 1:].mean(axis=0), (2.5, 97.5))
+        widening = Z_95**2 * self.variance
+        if seeds > 1:
+            widening += student_t(seeds - 1) ** 2 * self.by_seed.var(ddof=1) / seeds
+        below, above = np.sqrt((percentiles - value) ** 2 + widening).tolist()
         return Estimate(value, max(value - below, self.lowest), min(value + above, 1.0))
 
     def __sub__(self, other: Resampled) -> Resampled:
@@ -80,6 +89,12 @@ class Resampled:
         variances = np.mean([(part.variance, part.paired_variance) for part in parts], axis=0)
         variance, paired_variance = (variances / (len(parts) if are_classes else 1)).tolist()
         return cls(np.mean([part.values for part in parts], axis=0), variance, paired_variance, parts[0].lowest)
+
+    @classmethod
+    def stack(cls, seeds: Sequence[Resampled]) -> Resampled:
+        """Join the results of a model's trainings."""
+        values = np.stack([seed.values for seed in seeds])
+        return replace(cls.mean(seeds), values=values, samples=seeds[0].samples, classes=seeds[0].classes)
 
 
 UNDEFINED = Resampled(np.full(1 + RESAMPLES, np.nan), 0, 0)
@@ -107,13 +122,16 @@ class Bootstrap(dict[tuple[str, str], Resampled]):
         return cls({key: Resampled.mean([part[key] for part in parts]) for key in parts[0]})
 
 
-def bootstrap(samples: Samples, logits: ArrayLike, metrics: Collection[str] = METRICS) -> Bootstrap:
-    """Compute metrics from logits of shape (samples, classes).
+def bootstrap(samples: Samples, logits: NDArray[np.floating], metrics: Collection[str] = METRICS) -> Bootstrap:
+    """Compute metrics from logits of shape (samples, classes), or (seeds, samples, classes).
 
     The most probable class is the prediction. Balanced accuracy is the mean recall of the classes that occur, if two
     do. AUROC and Brier score are one-vs-rest, and are averaged over the classes that have one. An AUROC needs
     MIN_AUROC_PATIENTS on each side. AUROC_WITHIN is left out unless the samples name hospitals.
     """
+    if logits.ndim == 3:
+        runs = [bootstrap(samples, run, metrics) for run in logits]
+        return Bootstrap({key: Resampled.stack([run[key] for run in runs]) for key in runs[0]})
     scores = samples.scores(logits)
     return Bootstrap(
         {

@@ -37,7 +37,7 @@ MIN_RULE_IN_NEGATIVES = 100  # negatives that the rule-in threshold needs
 # to 94% without smoothing.
 SMOOTHING_PATIENTS = 0.5
 _Z_95 = 1.96
-_STUDENT_T = (3.18, 2.78, 2.57, 2.45, 2.36, 2.31, 2.26, 2.23)  # Student's t at 0.975, for 3 to 10 degrees of freedom
+_STUDENT_T = (12.71, 4.30, 3.18, 2.78, 2.57, 2.45, 2.36, 2.31, 2.26, 2.23)  # at 0.975, for 1 to 10 degrees of freedom
 
 
 class Estimate(NamedTuple):
@@ -250,16 +250,15 @@ def auroc_prediction_interval(hospitals: Sequence[ScoreHistograms]) -> tuple[flo
     if len(eligible) < 4:
         return None
     logits = [_logit(StratifiedScores.from_histograms([histograms]).delong()[0]) for histograms in eligible]
-    degrees_of_freedom = len(eligible) - 1
-    # Beyond the table, 1.96 + 2.65 / df approximates Student's t.
-    t_quantile = (
-        _STUDENT_T[degrees_of_freedom - 3]
-        if degrees_of_freedom - 3 < len(_STUDENT_T)
-        else _Z_95 + 2.65 / degrees_of_freedom
-    )
-    return _logit_interval(
-        float(np.mean(logits)), t_quantile * float(np.std(logits, ddof=1)) * math.sqrt(1 + 1 / len(eligible))
-    )
+    half_width = student_t(len(eligible) - 1) * float(np.std(logits, ddof=1)) * math.sqrt(1 + 1 / len(eligible))
+    return _logit_interval(float(np.mean(logits)), half_width)
+
+
+def student_t(degrees_of_freedom: int) -> float:
+    """Return the quantile of Student's t for a 95% interval; beyond the table, an approximation."""
+    if degrees_of_freedom <= len(_STUDENT_T):
+        return _STUDENT_T[degrees_of_freedom - 1]
+    return _Z_95 + 2.65 / degrees_of_freedom
 
 
 class Calibration(NamedTuple):

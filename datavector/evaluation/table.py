@@ -83,14 +83,14 @@ def evaluate(
     """Score models on all samples, and on each hospital's. A hospital gets the same figures from its samples alone.
 
     Args:
-        logits: by model, shape (samples, classes).
+        logits: by model, shape (samples, classes), or (seeds, samples, classes).
         pairs: the differences to compute, each as a model and its baseline.
     """
     figures: list[Figure] = []
     for hospital in ("", *samples.hospital_names):
         mask = samples.is_at(hospital) | (not hospital)
         part = samples.subset(mask) if hospital else samples
-        results = {model: bootstrap(part, values[mask], metrics) for model, values in logits.items()}
+        results = {model: bootstrap(part, values[..., mask, :], metrics) for model, values in logits.items()}
         for model, result in results.items():
             figures += tabulate(model, result, hospital=hospital)
         for model, baseline in pairs:

@@ -98,6 +98,9 @@ def simulate(
     seed: Annotated[
         int | None, _option(FEDERATION, "Seed of the partition, the training and the noise. Default: 0.", min=0)
     ] = None,
+    seeds: Annotated[
+        int, _option(FEDERATION, "Repeat the trainings with this many seeds, on one split. Default: 1.", min=1)
+    ] = 1,
     config: Annotated[
         Path | None, _option(FEDERATION, "An agent's TOML file; its data, training, evaluation and privacy apply.")
     ] = None,
@@ -156,6 +159,7 @@ def simulate(
         fedavg_learning_rate=fedavg_learning_rate,
         policy=policy,
         seed=seed,
+        seeds=seeds,
         config=config,
         settings={name: value for name, value in shortcuts.items() if value} | parse_settings(settings),
         base=base,

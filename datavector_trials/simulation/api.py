@@ -50,6 +50,7 @@ from datavector_trials.simulation.report.notes import forecast_decisions, notes_
 from datavector_trials.simulation.report.results import SimulationResult
 from datavector_trials.simulation.report.verdict import with_verdict
 from datavector_trials.simulation.schedule import Schedule
+from datavector_trials.simulation.seeds import repetitions, run_repetitions
 from datavector_trials.simulation.timeline import ScheduledRun
 
 PathLike = str | os.PathLike[str]
@@ -74,6 +75,7 @@ def simulate(
     fedavg_learning_rate: float | None = None,
     policy: str = "simulation",
     seed: int | None = None,
+    seeds: int = 1,
     config: PathLike | None = None,
     settings: Mapping[str, Any] | None = None,
     base: PathLike | None = None,
@@ -116,6 +118,8 @@ def simulate(
         schedule: each hospital's training time and joining time, such as "north=10m,south=2h@7d". It adds a `timeline`.
         expect_members: in that schedule, the policy lists all hospitals as `expectedMembers`.
         seed: the setting `training.seed`. It also draws the partition and the noise.
+        seeds: repeat the trainings with this many seeds, from `seed` on. The figures are their mean, and the intervals
+            include their variation. The release, the predictions, the curves and a schedule are those of the first.
         config: an agent's TOML file, whose `data`, `training`, `evaluation` and `privacy` apply to every hospital.
         settings: overrides of that file by dotted name, such as {"training.batch_size": 16}.
         base: a base model's folder. By default one is created, with the remaining arguments.
@@ -156,6 +160,8 @@ def simulate(
     network = _network_options(options)
     Recipe().with_options(network)  # rejects a value that is out of range, before anything is written
     kinds = parse_rows(rows)
+    if not isinstance(seeds, int) or seeds < 1:
+        raise UsageError(f"--seeds is {seeds!r}", remedy="give a whole number, 1 or more")
     if expect_members and schedule is None:
         raise UsageError("--expect-members needs --schedule", remedy="give both, or neither")
     fedavg_options = FedAvgOptions(DEFAULT_ROUNDS if rounds is None else rounds, fedavg_learning_rate)
@@ -209,12 +215,16 @@ def simulate(
             *workspace.notes_on_training(federation, generations),
         ]
         experiment = Experiment(federation, fedavg_options, partition.titles)
-        cost = experiment.pending_cost(kinds) + (experiment.baseline_cost() if timings else 0)
+        others = [*repetitions(experiment, seeds)]
+        cost = sum(run.pending_cost(kinds) for run in (experiment, *others))
+        cost += experiment.baseline_cost() if timings else 0
         if cost and RowKind.MERGED in kinds and (warning := forecast_decisions(base_model)):
             print_line(warning)
         warn_if_slow("the simulation", cost, base_model, federation.evaluator.device, agent.training.precision)
         try:
             result = experiment.run(kinds)
+            if others:
+                result = run_repetitions(result, experiment, others, kinds)
             if timings:
                 timeline = ScheduledRun(federation, timings).timeline()
                 schedule_notes = [f"Schedule: {note}" for note in timeline.notes]

@@ -33,6 +33,7 @@ class ModelLogits(NamedTuple):
 
     Attributes:
         kind: None for the personalised models, which are no single model.
+        logits: shape (samples, classes), or (seeds, samples, classes).
         hospital: that has trained it alone.
     """
 

@@ -193,6 +193,7 @@ class SimulationResult:
         refusals: the abstentions, by hospital; empty without a release, or if that has no out-of-distribution detector.
         unranked_pairs: the classes that no hospital's test images have together.
         answer: the verdict in one sentence.
+        seeds: how many trainings each figure is the mean of.
     """
 
     rows: Sequence[Row]
@@ -210,6 +211,7 @@ class SimulationResult:
     refusals: Sequence[Abstentions] = ()
     unranked_pairs: Sequence[ClassPair] = ()
     answer: str = ""
+    seeds: int = 1
 
     def __getitem__(self, model: str) -> Row:
         """The row of a model, by its name in the table."""
@@ -352,6 +354,7 @@ class SimulationResult:
         content = {
             "format": FORMAT,
             "test": {"images": self.test_images, "patients": self.test_patients},
+            "seeds": self.seeds,
             "rows": rows,
             "hospitals": [{"hospital": site.title, "patients": site.patients} for site in self.sites],
             "notes": [*self.notes],

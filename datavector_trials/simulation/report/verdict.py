@@ -94,7 +94,13 @@ def _write_verdict(result: SimulationResult) -> list[str]:
         reason = NOTHING_TO_RANK if result.sites else "the test images name no hospital."
         answers.insert(0, f"At home, and at other hospitals: cannot be answered, as {reason}")
     heading = f"Verdict on {merged.model!r}, in points of {metric}, with paired 95% intervals:"
-    lines = [*_guessing(result, merged), *answers, *_remarks(result, merged), *_abstentions(result)]
+    lines = [
+        *_guessing(result, merged),
+        *answers,
+        *_remarks(result, merged),
+        *_seeds(result, merged),
+        *_abstentions(result),
+    ]
     return [heading, *(f"- {line}" for line in lines)]
 
 
@@ -107,6 +113,16 @@ def _guessing(result: SimulationResult, merged: Row) -> Iterator[str]:
         yield f"It is {outcome} than guessing, which scores 50: its AUROC is {format_estimate(auroc)}."
     elif names := [name for name, area in areas.items() if area and area.value <= CHANCE]:
         yield f"At {format_list(names, MAX_LISTED)} it is no better than guessing: its AUROC there is 50 or less."
+
+
+def _seeds(result: SimulationResult, merged: Row) -> Iterator[str]:
+    auroc = merged.bootstrap[AUROC_WITHIN if result.matrix_models else AUROC, ""]
+    if result.seeds > 1 and auroc.is_defined:
+        areas = ", ".join(f"{100 * area:.1f}" for area in auroc.by_seed)
+        yield (
+            f"These are means of {result.seeds} seeds, and the intervals include their variation. "
+            f"Its AUROC with each is {areas}; the release is that of the first."
+        )
 
 
 def _abstentions(result: SimulationResult) -> Iterator[str]:

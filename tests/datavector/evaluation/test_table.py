@@ -80,3 +80,18 @@ GAIN, LOSS, TOUCHING = Estimate(0.1, 0.01, 0.2), Estimate(-0.1, -0.2, -0.01), Es
 )
 def test_difference_is_clear_only_if_its_interval_excludes_zero_and_a_loss_counts_first(gain, outcome):
     assert gain.outcome is outcome
+
+
+def test_seeds_are_averaged_and_their_variation_widens_an_interval():
+    """Each seed's gain alone is clear. Two that differ so much do not show that the next one's will be."""
+    baseline = np.eye(3)[(LABELS + (np.arange(60) < 50)) % 3]
+    seeds = np.eye(3)[[(LABELS + (np.arange(60) < errors)) % 3 for errors in (0, 30)]]
+    single = [compare(LABELS, logits, baseline).estimate("first", ACCURACY, minus="second") for logits in seeds]
+    mean = compare(LABELS, seeds, np.stack([baseline] * 2)).estimate("first", ACCURACY, minus="second")
+    assert mean.value == pytest.approx((single[0].value + single[1].value) / 2)
+    assert [*map(Outcome.of, (*single, mean))] == [Outcome.BETTER, Outcome.BETTER, Outcome.UNCLEAR]
+
+
+def test_equal_seeds_have_the_figures_of_one():
+    repeated = compare(LABELS, *np.stack([LOGITS] * 3, axis=1), hospitals=["north", "south"] * 30)
+    assert [*repeated] == [*map(pytest.approx, compare(LABELS, *LOGITS, hospitals=["north", "south"] * 30))]

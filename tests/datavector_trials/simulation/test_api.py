@@ -234,6 +234,7 @@ def test_simulate_supports_multilabel_and_case_level_labels(simulate, images, tm
         {"epochs": -1},
         {"noise": -1},
         {"rounds": 0},
+        {"seeds": 0},
         *({"fedavg_learning_rate": rate} for rate in (0, -1e-5, 2.5, float("nan"), "1e-5")),
     ],
 )
@@ -318,6 +319,30 @@ def test_notes_report_near_duplicates_and_small_classes_in_test_set(simulate, im
     assert "'melanoma' (3)" in small_classes
     # North holds the other four originals out of training.
     assert near_duplicates.startswith("5 of the 9 test images look nearly like a training image")
+
+
+def test_seeds_repeat_the_trainings_on_one_split_and_keep_the_first(simulate, tmp_path, monkeypatch):
+    options = {"test": None, "rows": "alone,merged", "generations": 0}
+    single = simulate(**options)
+    kept = [tmp_path / "out" / name for name in ("work/test.csv", "predictions.csv", "release/1/model.onnx")]
+    contents = [path.read_bytes() for path in kept]
+    result = simulate(seeds=2, **options)
+    assert [path.read_bytes() for path in kept] == contents
+    for row in result.rows:
+        files = [tmp_path / "out/work" / folder / f"logits/{row.model}.npy" for folder in ("", "seed-1")]
+        assert not np.array_equal(*map(np.load, files))
+        first, second = row.bootstrap["auroc", ""].by_seed
+        assert (first, row.auroc.value) == (single[row.model].auroc.value, pytest.approx((first + second) / 2))
+    assert result.to_dict()["seeds"] == 2
+    assert len(result.verdict) == len(single.verdict) + 1
+
+    def fail(*_):
+        raise ReleaseError("the logits are constant", remedy="train again")
+
+    monkeypatch.setattr("datavector_trials.simulation.federation.Federation.release", fail)
+    result = simulate(seeds=3, **options)
+    assert ([row.kind for row in result.rows], result.release) == (["alone", "alone"], None)
+    assert any(note.startswith("With seed 2: Merged, generation 0 is missing") for note in result.notes)
 
 
 def test_failed_merge_becomes_a_note_unless_it_is_the_only_row(simulate, monkeypatch):
