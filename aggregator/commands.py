@@ -46,16 +46,36 @@ def init(
 ) -> None:
     """Write a study's start kit: a CA, and a folder with settings for the aggregator and for each hospital."""
     from aggregator.embedded.start_kit import write_start_kit
-    from datavector.utils.fs import sha256_file
 
     names = write_start_kit(output, base, address, hospitals, name=name, purpose=purpose, is_trial=trial)
     typer.echo(f"{output / 'certs'}: the CA; keep it off the aggregator's server")
     typer.echo(f"{output / 'aggregator'}: the aggregator's settings, policy, base model and keys")
-    keys = "with a private key for this trial" if trial else "without a key; it runs `datavector certs request` there"
+    _print_hospitals(output, names, is_trial=trial)
+
+
+@app.command(rich_help_panel=AGGREGATOR_PANEL)
+def add_hospital(
+    hospital: Annotated[str, typer.Argument(metavar="NAME[=IMAGES]", help="The hospital, as for `init --hospital`.")],
+    kit: Annotated[Path, typer.Option(help="The start kit's folder.")] = Path("study"),
+) -> None:
+    """Add a later hospital's folder to a start kit."""
+    from aggregator.embedded.start_kit import add_to_kit
+
+    name, record = add_to_kit(kit, hospital)
+    _print_hospitals(kit, [name], is_trial=record.is_trial)
+    typer.echo(f"so that updates wait for {name}, add it to expectedMembers in the aggregator's policy.yaml")
+
+
+def _print_hospitals(kit: Path, names: list[str], *, is_trial: bool) -> None:
+    from datavector.utils.fs import sha256_file
+
+    keys = "with a private key for this trial"
+    if not is_trial:
+        keys = "without a key; it runs `datavector certs request` there"
     for hospital in names:
-        typer.echo(f"{output / hospital}: the hospital's settings, {keys}")
-    if not trial:
-        typer.echo(f"the fingerprint of ca.crt, to verify by telephone: {sha256_file(output / 'certs' / 'ca.crt')}")
+        typer.echo(f"{kit / hospital}: the hospital's settings, {keys}")
+    if not is_trial:
+        typer.echo(f"the fingerprint of ca.crt, to verify by telephone: {sha256_file(kit / 'certs' / 'ca.crt')}")
 
 
 @app.command(rich_help_panel=AGGREGATOR_PANEL)

@@ -1,6 +1,6 @@
 """The start kit: the files of a consortium with a standalone aggregator, for `datavector init` and the demo.
 
-    certs/        the CA, as `certs init` writes it
+    certs/        the CA, as `certs init` writes it, and kit.json
     aggregator/   aggregator.toml, policy.yaml, base/, certs/
     north/        agent.toml, certs/
 
@@ -31,6 +31,7 @@ from datavector.pki.authority import (
 )
 from datavector.pki.certificate import AGGREGATOR, RELEASES, validate_name
 from datavector.pki.helm_values import LOOPBACK_NAMES, split_address
+from datavector.pki.kit_record import KitRecord
 from datavector.release.card_fields import MAX_STATEMENT_CHARS
 from datavector.utils.fs import atomic_write, is_empty_folder
 from datavector.utils.hosts import is_loopback
@@ -113,10 +114,15 @@ def write_start_kit(
         name: the policy's name.
     """
     if exists(folder) and not is_empty_folder(folder):
-        raise UsageError(f"{folder} exists, and is not an empty folder", remedy="give another folder with --output")
+        raise UsageError(
+            f"{folder} exists, and is not an empty folder",
+            remedy="give another folder with --output; to extend a kit, run `datavector add-hospital`",
+        )
     host, port = split_address(address)
     validate_server_names([host])
     images_by_hospital = _parse_hospitals(hospitals, is_trial=is_trial)
+    if len(images_by_hospital) < 2:
+        raise UsageError("a merge needs at least two hospitals", remedy="repeat --hospital for each of them")
     about = {"purpose": purpose or (TRIAL_PURPOSE if is_trial else "")}
     policy = policy_document(name, BaseModelFolder.load(base).name, images_by_hospital, about=about)
     try:
@@ -130,10 +136,28 @@ def write_start_kit(
 
     kit = StartKit(folder, folder / CERTS, is_trial)
     kit.write_authority(images_by_hospital, host)
+    KitRecord(address, is_trial).write(kit.authority)
     kit.write_aggregator(base, policy, f"{_interface(host)}:{port}")
     for hospital, images in images_by_hospital.items():
         kit.write_hospital(hospital, address, images)
     return [*images_by_hospital]
+
+
+def add_to_kit(folder: Path, hospital: str) -> tuple[str, KitRecord]:
+    """Write the folder of a later hospital, given as NAME or NAME=IMAGES. Return its name, and the kit's record."""
+    record = KitRecord.read(folder / CERTS)
+    if record is None:
+        raise UsageError(
+            f"{folder} is no start kit, or none that still has the aggregator's address",
+            remedy="give --kit the folder that `datavector init` wrote; a kit of 0.23.0 needs a hospital's folder",
+        )
+    ((name, images),) = _parse_hospitals([hospital], is_trial=record.is_trial).items()
+    if exists(folder / name):
+        raise UsageError(f"the kit already has a folder {name!r}", remedy="give that hospital another name")
+    if record.is_trial:
+        issue_hospital(folder / CERTS, name)
+    StartKit(folder, folder / CERTS, record.is_trial).write_hospital(name, record.address, images)
+    return name, record
 
 
 def _parse_hospitals(arguments: Sequence[str], *, is_trial: bool) -> dict[str, str]:
@@ -151,8 +175,6 @@ def _parse_hospitals(arguments: Sequence[str], *, is_trial: bool) -> dict[str, s
         if not images.isprintable():
             raise UsageError(f"the path {images!r} has an unprintable character", remedy="rename the file or folder")
         images_by_hospital[hospital] = images or DEFAULT_MANIFEST
-    if len(images_by_hospital) < 2:
-        raise UsageError("a merge needs at least two hospitals", remedy="repeat --hospital for each of them")
     return images_by_hospital
 
 

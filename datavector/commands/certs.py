@@ -75,7 +75,7 @@ def certs_sign(
     ] = None,
     address: Annotated[
         str,
-        typer.Option(metavar="HOST:PORT", help="Address the agent connects to; by default the server name, port 8443."),
+        typer.Option(metavar="HOST:PORT", help="Address the agent connects to; by default the kit's, or a guess."),
     ] = "",
     image: Annotated[str, typer.Option(help="The agent's image; by default the chart's.")] = "",
     policy: Annotated[str, typer.Option(help="The policy to join, if the aggregator has several.")] = "",
@@ -86,12 +86,15 @@ def certs_sign(
     """
     from datavector.pki.authority import server_names, sign_request
     from datavector.pki.helm_values import AgentValues, default_address
+    from datavector.pki.kit_record import KitRecord
     from datavector.pki.signing_request import require_fingerprint
     from datavector.utils.fs import atomic_write, sha256_file
 
     aggregator = authority / "aggregator.crt"
     names = server_names(aggregator) if is_file(aggregator) else []
-    values = AgentValues(hospital, address or default_address(names), image, policy)
+    kit = None if address else KitRecord.read(authority)
+    known_address = kit.address if kit else address
+    values = AgentValues(hospital, known_address or default_address(names), image, policy)
     if fingerprint is not None:
         require_fingerprint(request, fingerprint)
     certificate = sign_request(authority, request, hospital, days=days)
@@ -104,6 +107,8 @@ def certs_sign(
             file.write(values.as_yaml().encode())
         shown_address = values.address or "the address that you add there"
         typer.echo(f"{values_file}: Helm values; the agent connects to {shown_address}")
+        if values.address and not known_address:
+            typer.echo("that address is guessed from aggregator.crt; if it is wrong, repeat this with --address")
     else:
         typer.echo(f"{values_file}: Helm values, unchanged")
 

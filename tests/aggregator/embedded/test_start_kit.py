@@ -1,8 +1,10 @@
-"""`datavector init`. tests/integration/test_guides.py runs a whole study from a kit."""
+"""`datavector init` and `add-hospital`. tests/integration/test_guides.py runs a whole study from a kit."""
 
+import shutil
 from pathlib import Path
 
 import pytest
+import yaml
 from typer.testing import CliRunner
 
 from agent.settings import AgentSettings
@@ -151,3 +153,49 @@ def test_existing_files_are_never_overwritten(init, output):
     with pytest.raises(DataVectorError, match="is not an empty folder"):
         init(*HOSPITALS, "--output", output)
     assert files(Path()) == before
+
+
+def as_of_0_23() -> None:
+    Path("study/certs/kit.json").unlink()
+
+
+def with_folders_sent_away() -> None:
+    for name in ("aggregator", "north", "south"):
+        shutil.rmtree(Path("study", name))
+
+
+@pytest.mark.parametrize("change", [as_of_0_23, with_folders_sent_away])
+@pytest.mark.parametrize("options", [(), ("--trial",)], ids=["real", "trial"])
+def test_later_hospital_gets_the_folder_and_the_address_of_the_first(init, options, change):
+    Path("east.csv").touch()
+    init(*options, "--hospital", "north", "--hospital", "east=east.csv", "--output", "expected")
+    init(*options, "--hospital", "north", "--hospital", "south")
+    change()
+    run("add-hospital", "east=east.csv")
+    added, expected = files(Path("study/east")), files(Path("expected/east"))
+    assert (added.keys(), added["agent.toml"]) == (expected.keys(), expected["agent.toml"])
+    assert added["certs/ca.crt"] == Path("study/certs/ca.crt").read_bytes()
+
+    run("certs", "request", "--hospital", "west", "--output", "west")
+    printed = run("certs", "sign", "west/west.csr", "--hospital", "west", "--ca-dir", "study/certs")
+    assert yaml.safe_load(Path("study/certs/west.yaml").read_text())["aggregator"] == "merge.example.org:9443"
+    assert "guessed" not in printed
+
+
+@pytest.mark.parametrize(
+    "arguments", [["north"], ["certs"], ["aggregator"], ["../east"], ["east=missing.csv"], ["east", "--kit", "."]]
+)
+def test_wrong_later_hospital_changes_nothing(init, arguments):
+    init("--trial", "--hospital", "north", "--hospital", "south")
+    before = files(Path())
+    with pytest.raises(DataVectorError):
+        run("add-hospital", *arguments)
+    assert files(Path()) == before
+
+
+@pytest.mark.parametrize("content", ["", "[]", '{"format": "datavector-kit/1"}', '{"format": "datavector-kit/2"}'])
+def test_unreadable_record_is_named(init, content):
+    init(*HOSPITALS)
+    Path("study/certs/kit.json").write_text(content)
+    with pytest.raises(DataVectorError, match=r"kit\.json"):
+        run("add-hospital", "east")

@@ -31,6 +31,10 @@ def fingerprint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
     return certs("request", "--hospital", "north", "--output", "north").output.split()[-1]
 
 
+def test_outside_a_kit_only_a_guessed_address_is_called_one():
+    assert ["guessed" in sign(*options).output for options in ((), ("--address", "a.org:443"))] == [True, False]
+
+
 def test_helm_values_contain_public_address_and_secret_name():
     assert sign().exit_code == 0
     expected = {"aggregator": "merge.example.org:8443", "hospital": "north", "tls": {"secret": "north-tls"}}
