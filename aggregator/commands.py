@@ -40,6 +40,7 @@ def init(
     output: OutputOption = Path("study"),
     name: Annotated[str, typer.Option(help="Name of the merge policy, and so of the model.")] = "study",
     purpose: Annotated[str, typer.Option(help="What the model is for; its reports state this.")] = "",
+    critical: Annotated[str, typer.Option(help="The class that must not be overlooked; reports begin with it.")] = "",
     trial: Annotated[
         bool, typer.Option("--trial", help="Also create the hospitals' private keys, to run everything here.")
     ] = False,
@@ -47,7 +48,9 @@ def init(
     """Write a study's start kit: a CA, and a folder with settings for the aggregator and for each hospital."""
     from aggregator.embedded.start_kit import write_start_kit
 
-    names = write_start_kit(output, base, address, hospitals, name=name, purpose=purpose, is_trial=trial)
+    names = write_start_kit(
+        output, base, address, hospitals, name=name, purpose=purpose, critical=critical, is_trial=trial
+    )
     typer.echo(f"{output / 'certs'}: the CA; keep it off the aggregator's server")
     typer.echo(f"{output / 'aggregator'}: the aggregator's settings, policy, base model and keys")
     _print_hospitals(output, names, is_trial=trial)

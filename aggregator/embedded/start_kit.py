@@ -33,8 +33,10 @@ from datavector.pki.certificate import AGGREGATOR, RELEASES, validate_name
 from datavector.pki.helm_values import LOOPBACK_NAMES, split_address
 from datavector.pki.kit_record import KitRecord
 from datavector.release.card_fields import MAX_STATEMENT_CHARS
+from datavector.utils.console import format_list
 from datavector.utils.fs import atomic_write, is_empty_folder
 from datavector.utils.hosts import is_loopback
+from datavector.utils.names import spell_as
 from datavector.utils.paths import exists, is_file
 
 CERTS = "certs"
@@ -104,7 +106,15 @@ def policy_document(name: str, base_name: str, hospitals: Iterable[str], **spec:
 
 
 def write_start_kit(
-    folder: Path, base: Path, address: str, hospitals: Sequence[str], *, name: str, purpose: str, is_trial: bool
+    folder: Path,
+    base: Path,
+    address: str,
+    hospitals: Sequence[str],
+    *,
+    name: str,
+    purpose: str,
+    critical: str,
+    is_trial: bool,
 ) -> list[str]:
     """Write a start kit into a new or empty folder, and return the hospitals' names. Wrong arguments write nothing.
 
@@ -112,6 +122,7 @@ def write_start_kit(
         address: the aggregator's host:port, as hospitals reach it.
         hospitals: each as NAME or NAME=IMAGES.
         name: the policy's name.
+        purpose, critical: the fields of its `about`.
     """
     if exists(folder) and not is_empty_folder(folder):
         raise UsageError(
@@ -124,7 +135,16 @@ def write_start_kit(
     if len(images_by_hospital) < 2:
         raise UsageError("a merge needs at least two hospitals", remedy="repeat --hospital for each of them")
     about = {"purpose": purpose or (TRIAL_PURPOSE if is_trial else "")}
-    policy = policy_document(name, BaseModelFolder.load(base).name, images_by_hospital, about=about)
+    base_model = BaseModelFolder.load(base)
+    if critical:
+        labels = base_model.classes.output_names
+        about["critical"] = spell_as(critical, labels)
+        if about["critical"] not in labels:
+            raise UsageError(
+                f"the base model has no class {critical!r}",
+                remedy=f"give --critical one of {format_list(labels, len(labels))}",
+            )
+    policy = policy_document(name, base_model.name, images_by_hospital, about=about)
     try:
         MergePolicy.parse(policy)
     except ValidationError as error:

@@ -132,6 +132,7 @@ def test_paths_and_purpose_stay_text_and_numeric_names_stay_names(init):
         (["--address", "10.0.0.256:8443"], "neither a DNS name nor an IP address"),
         (["--name", "Skin Lesions"], "name is invalid"),
         (["--purpose", "x" * 501], "purpose is invalid"),
+        (["--critical", "nothing"], "has no class 'nothing'"),
         (["--base", "."], "base"),
     ],
 )
@@ -139,6 +140,13 @@ def test_wrong_argument_writes_nothing(init, options, message):
     with pytest.raises(DataVectorError, match=message):
         init(*HOSPITALS, *options)
     assert [*Path().iterdir()] == []
+
+
+def test_critical_class_reaches_the_policy_in_the_models_spelling(init, small_base):
+    label = small_base.classes[1]
+    init(*HOSPITALS, "--critical", label.upper())
+    (policy,) = load_policies(Path("study/aggregator/policy.yaml"))
+    assert policy.spec.about.critical == label
 
 
 def test_single_hospital_is_rejected(init):
