@@ -23,7 +23,7 @@ from agent.transport.offline_client import OfflineClient
 from datavector.errors import DataVectorError, UnreadableData
 from datavector.release import CURRENT_LINK
 from datavector.release.personalised import SIGNER_FILE
-from datavector.release.states import delete_release
+from datavector.release.states import delete_release, list_homes
 from datavector.utils.paths import is_file
 from datavector.wire.v1.exchange_pb2 import PolicyInfo
 
@@ -76,11 +76,14 @@ def _delete_from_served_folder(folder: Path, revoked: Collection[str]) -> None:
     version = linked_version(current)
     if is_file(folder / SIGNER_FILE):
         PersonalisedFolder(folder).delete_revoked(revoked)
-    elif version in revoked:
+        return
+    if version in revoked:
         current.unlink()
-        with suppress(OSError):  # the watcher's next poll deletes any remains
-            delete_release(current.with_name(version))
         logger.warning("%s is removed: %s %s", current, version, REVOKED)
+    for home in list_homes(folder):
+        if home.name in revoked:
+            with suppress(OSError):  # the watcher's next poll deletes any remains
+                delete_release(home)
 
 
 def _act_on_withdrawals(state: StateFolder, personalised: PersonalisedFolder) -> None:

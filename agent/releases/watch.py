@@ -26,7 +26,14 @@ from agent.transport.client import Client, safe_join
 from datavector.errors import CertificateError, DataVectorError, Denied, Interrupted, NotReady, TryAgain, UsageError
 from datavector.release import CURRENT_LINK, DEFAULT_MAX_STALE_DAYS
 from datavector.release.personalised import SIGNER_FILE
-from datavector.release.states import delete_replaced_states, is_linked, link_newest_state, version_in
+from datavector.release.states import (
+    delete_replaced_states,
+    is_linked,
+    is_past_grace,
+    link_newest_state,
+    list_homes,
+    version_in,
+)
 from datavector.utils.fs import claim_folder
 from datavector.utils.log import configure_logging
 from datavector.utils.paths import is_dir, is_file
@@ -37,6 +44,7 @@ logger = logging.getLogger(__name__)
 POLL_SECONDS = 3.0  # between polls for a newer release and for revocations
 CUT_OFF = "Triton serves nothing until the aggregator is reached again, as --max-stale-days have passed"
 MODELS = "models"  # Triton's model repository in a watched folder
+OTHER_FOLDERS = (MODELS, "lost+found")
 
 
 def watch_releases(
@@ -51,10 +59,10 @@ def watch_releases(
 ) -> None:
     """Keep the symlink `output/current` at the served release, until stopped by a signal.
 
-    The link moves to a new release once that is complete and verified, and older releases are deleted. A revoked
-    release is deleted at the next poll, even if there is no newer one. There is no link while the hospital rejects the
-    release. In an agent's folder `personalised`, revoked models are deleted, and none is added. Errors are retried,
-    except those that `_ends_watch` names.
+    The link moves to a new release once that is complete and verified, and older releases are deleted soon after.
+    A revoked release is deleted at the next poll, even if there is no newer one. There is no link while the hospital
+    rejects the release. In an agent's folder `personalised`, revoked models are deleted, and none is added. Errors are
+    retried, except those that `_ends_watch` names.
 
     Args:
         newest: follow the newest Ready release, even if the policy's gate holds it back.
@@ -219,7 +227,8 @@ def _remove_revoked(agent: Agent, client: Client, current: Path, triton: Triton 
         current.unlink(missing_ok=True)
     is_cut_off = False
     try:
-        versions = {linked_version(current), *(triton.releases if triton else ())} - {""}
+        held = (home.name for home in list_homes(current.parent) if home.name not in OTHER_FOLDERS)
+        versions = {linked_version(current), *held, *(triton.releases if triton else ())} - {""}
         revoked = ask_what_has_ended(agent, versions, current.parent, client)
         if triton:
             triton.revoked = revoked
@@ -240,7 +249,10 @@ def _is_rejected(agent: Agent, version: str) -> bool:
 
 def _delete_releases_except(output: Path, *versions: str) -> None:
     """Delete all complete and partial releases in `output`, except those of `versions`."""
-    protected = {MODELS, "lost+found", *filter(None, versions)}
+    current = output / CURRENT_LINK
+    if current.is_symlink() and not is_past_grace(current.lstat().st_mtime_ns):  # a reader may still have the last one
+        return
+    protected = {*OTHER_FOLDERS, *filter(None, versions)}
     for path in output.iterdir():
         if is_dir(path) and not path.is_symlink() and version_in(path.name) not in protected:
             shutil.rmtree(path)

@@ -92,10 +92,14 @@ def new_state(home: Path) -> Iterator[Path]:
     fsync(home.parent)
 
 
+def is_past_grace(replaced_at_ns: int) -> bool:
+    return abs(time.time_ns() - replaced_at_ns) > GRACE_NS  # the clock may have been set back
+
+
 def delete_replaced_states(home: Path) -> None:
     """Delete the states that were replaced before the grace period. No link may lead to one of them any more."""
     for successor, state in pairwise(list_states(home)):
-        if abs(time.time_ns() - int(successor.parent.name)) > GRACE_NS:  # the clock may have been set back
+        if is_past_grace(int(successor.parent.name)):
             shutil.rmtree(state if state == home else state.parent, ignore_errors=True)
 
 

@@ -393,6 +393,26 @@ def test_download_completes_the_state_that_it_began_with(
     assert [warning for warning in warnings if "no agent uses these" not in warning] == []
 
 
+@pytest.mark.parametrize("ending", ["grace period", "revocation"])
+def test_watch_keeps_the_previous_version_for_its_readers(
+    aggregator, poll_watch, upload_vectors, connect, authority, tmp_path, monkeypatch, ending
+):
+    current = tmp_path / "serving" / "current"
+    previous = current.resolve()
+    upload_vectors("west")
+    aggregator.release()
+    assert [poll_watch(), poll_watch()] == [True, False]
+    assert current.resolve() != previous
+    assert verify_release(previous, authority / "ca.crt").ok
+    if ending == "revocation":
+        connect(aggregator.address, "south").withdraw()
+        aggregator.reconcile()
+    else:
+        monkeypatch.setattr("datavector.release.states.GRACE_NS", 0)
+    poll_watch()
+    assert not previous.exists()
+
+
 def test_watch_keeps_its_release_if_the_update_is_not_signed(aggregator, poll_watch, authority, tmp_path):
     release = aggregator.store.release("small")
     with (release / DESCRIPTION_FILE).open("a") as file:

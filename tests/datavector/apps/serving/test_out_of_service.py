@@ -1,6 +1,5 @@
 """A server stops answering without contact to its aggregator, or once the hospital rejects its version, and resumes."""
 
-import os
 import shutil
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
@@ -12,9 +11,10 @@ import tritonclient.grpc
 from datavector.apps.serving.model_pool import ModelPool
 from datavector.apps.serving.release_watcher import ReleaseWatcher
 from datavector.errors import NotReady
-from datavector.release import CHECKSUMS_FILE, CONFIRMATION_FILE
+from datavector.release import CONFIRMATION_FILE
 from datavector.release.personalised import SIGNER_FILE
 from datavector.release.rejections import lift_rejection, write_rejection
+from datavector.release.states import link_newest_state, new_state
 from datavector.utils.fs import replace_symlink, write_json
 from tests.datavector.apps.serving.conftest import Server
 from tests.datavector.apps.serving.page_requests import form, get
@@ -140,21 +140,24 @@ async def test_agents_folder_that_becomes_unreadable_rejects(folder: Path) -> No
     assert "cannot be read" in await polled(watcher, models)
 
 
-@pytest.mark.parametrize("is_rewritten", [True, False])
-async def test_ended_release_hands_over_to_a_successor_that_is_being_rewritten(folder: Path, monkeypatch, is_rewritten):
+async def test_ended_release_is_unloaded_if_its_successor_cannot_be_loaded(folder: Path) -> None:
     watcher, models = ReleaseWatcher(folder, None), ModelPool()
     assert await polled(watcher, models) == "brain-1"
-    description = folder / "brain-2/release.json"
-    content = description.read_bytes()
-    description.write_bytes(content + b" ")
+    (folder / "brain-2/release.json").write_text("{}")
     replace_symlink(folder / "current", "brain-2")
+    assert await polled(watcher, models) == "brain-1"
     shutil.rmtree(folder / "brain-1")
+    assert "has ended before its successor could be loaded" in await polled(watcher, models)
 
-    async def finish_rewriting(_seconds):
-        if is_rewritten:
-            description.write_bytes(content)
-            os.utime(folder / "brain-2" / CHECKSUMS_FILE, (0, 0))
 
-    monkeypatch.setattr("datavector.apps.serving.release_watcher.asyncio.sleep", finish_rewriting)
-    expected = "brain-2" if is_rewritten else "has ended before its successor could be loaded"
-    assert expected in await polled(watcher, models)
+async def test_later_state_of_a_release_is_loaded_and_rejected_like_the_first(folder: Path) -> None:
+    (folder / SIGNER_FILE).touch()
+    with new_state(folder / "brain-1") as state:
+        (folder / "brain-1").rename(state)
+    link_newest_state(folder / "current", "brain-1")
+    watcher, models = ReleaseWatcher(folder, None), ModelPool()
+    assert await polled(watcher, models) == "brain-1"
+    write_rejection(folder, "brain-1", REASON)
+    assert REASON in await polled(watcher, models)
+    (folder / "current").unlink()
+    assert REASON in await polled(ReleaseWatcher(folder, None), ModelPool())
