@@ -17,7 +17,7 @@ class ModelInfo(TypedDict):
     task: Literal["multiclass", "multilabel"]
     """With multiclass, exactly one class is true. With multilabel, any number can be, including none."""
     interim: NotRequired[Literal[True]]
-    """Present while the update that built the model is still running. Its last model can be much better."""
+    """Present while the update that built the model is still running. Only then can its thresholds change."""
     revocation_checked_at: NotRequired[str]
     """When the server last learnt that this version is not revoked, as in RFC 3339. Absent if it never has."""
 

@@ -18,13 +18,13 @@ from datavector.release import (
     OOD_SCORE,
     PROBES_FILE,
 )
-from datavector.release.formatting import runtime_restriction
+from datavector.release.formatting import INTERIM_WARNING, runtime_restriction
 from datavector.release.graph.load import load_graph
 from datavector.release.graph.onnx_session import onnx_logits, open_model
 from datavector.release.graph.parity_probes import compare_logits, load_probes
 from datavector.release.graph.resize import replace_antialiased_resize
 from datavector.release.graph.subgraph import remove_unused_initializers
-from datavector.release.lineage import read_description
+from datavector.release.lineage import is_interim, read_description
 from datavector.release.personalised import PRIVACY_WARNING
 from datavector.release.schema import ReleaseInfo
 from datavector.release.signature import Trust, trust_in
@@ -97,7 +97,8 @@ def _require_verified(folder: Path, trust: Trust | None) -> None:
 
 
 def notice(description: ReleaseInfo) -> str:
-    return f"{NOTICE} {PRIVACY_WARNING}" if "personalised" in description else NOTICE
+    warnings = [INTERIM_WARNING] * is_interim(description) + [PRIVACY_WARNING] * ("personalised" in description)
+    return " ".join([NOTICE, *warnings])
 
 
 def _build(folder: Path) -> onnx.ModelProto:

@@ -7,7 +7,7 @@ from datavector.utils.console import format_list
 
 REFERENCE_SET = "the aggregator's reference set"  # the aggregator's own labelled images; "site" in `release.json`
 ALL_HOSPITALS = "all hospitals together"
-INTERIM_WARNING = "This is an interim model: its update is still running, and the last model can be much better."
+INTERIM_WARNING = "This is an interim model: its decisions can still change, and the last model can be much better."
 NOISE_NOTE = "Hospitals add noise to the scores for privacy, so a count with “about” can be off by a few."
 
 

@@ -10,6 +10,7 @@ import pytest
 from PIL import Image
 
 from datavector.inference.predict import Model
+from datavector.inference.standalone_onnx import notice
 from datavector.release.lineage import read_description
 from datavector.release.pages.model_card import model_card
 from tests.datavector.release.rewrite import rewrite
@@ -78,6 +79,7 @@ def test_release_is_interim_only_until_its_update_ends(release_copy: Path) -> No
     for is_interim in (True, False):
         digests.add(rewrite(release_copy, interim=is_interim).immutable_digest)
         assert Model.open(release_copy, None).is_interim == is_interim
+        assert ("an interim model" in notice(read_description(release_copy))) == is_interim
         for page in ("MODEL_CARD.md", "report.html"):
             assert ("an interim model" in (release_copy / page).read_text(encoding="utf-8")) == is_interim
     assert len(digests) == 1
