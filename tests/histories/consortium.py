@@ -340,6 +340,8 @@ def open_consortium(backend: Backend | None = None, **spec: object) -> Iterator[
         skip_slow_parts(monkeypatch)
         skip_networks(monkeypatch)
         skip_repeated_reading(monkeypatch)
+        for module in ("evaluation.roc", "release.pooled_results"):  # so that one hospital's results give thresholds
+            monkeypatch.setattr(f"datavector.{module}.MIN_PATIENTS", MIN_CLASS_SIZE)
         memory = SHARED_MEMORY_DIR if SHARED_MEMORY_DIR.is_dir() else None
         folder = Path(stack.enter_context(TemporaryDirectory(dir=memory)))
         backend = backend or stack.enter_context(closing(SqliteBackend(folder / "resources")))

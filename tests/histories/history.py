@@ -11,7 +11,7 @@ from datavector.errors import AlreadyWithdrawn
 from datavector_trials.simulation.virtual_aggregator import NEVER
 from tests.histories.consortium import DAY, HOUR, MINUTE, WEEK, Consortium, open_consortium
 from tests.histories.hospital import Training
-from tests.histories.promises import revealed_groups, served_patients
+from tests.histories.promises import FixedDecisions, revealed_groups, served_patients
 
 EVENTS = 10
 PAUSES = (0 * MINUTE, 20 * MINUTE, 40 * MINUTE, 2 * HOUR, 2 * HOUR, DAY, 3 * DAY)
@@ -61,6 +61,7 @@ class History:
         self._pinned: str | None = None
         self._has_backup = self._is_restored = self._has_lost_work = False
         consortium.jobs.duration = rng.choice((timedelta(), 15 * MINUTE))
+        self._decisions = FixedDecisions(consortium)
         consortium.aggregator.after_round.append(self._check_served)
         consortium.aggregator.after_round.append(self._check_pin)
         consortium.aggregator.after_work.append(self._check_taken)
@@ -173,9 +174,9 @@ class History:
     def back_up_or_restore(self, _hospital: str) -> None:
         if self._has_backup and self.random.random() < 0.8:
             self._is_restored = True
-            self.consortium.restore(loses_resources=self.random.random() < 0.5)
+            self._decisions.restore(loses_resources=self.random.random() < 0.5)
         else:
-            self.consortium.back_up()
+            self._decisions.back_up()
             self._has_backup = True
 
     def pin_or_unpin(self, _hospital: str) -> None:
