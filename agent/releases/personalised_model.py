@@ -28,7 +28,7 @@ from datavector.utils.paths import is_dir
 def run_cached(
     agent: Agent, ensemble: Ensemble, images: NDArray[np.uint8], outputs: Sequence[Output]
 ) -> dict[Output, FloatArray]:
-    """Run the networks once for a release, whose thresholds move with each hospital's evaluation."""
+    """Run the networks once for a release, which is fitted again when its thresholds or its description change."""
 
     @cache
     def run() -> dict[Output, FloatArray]:
