@@ -17,11 +17,9 @@ from datavector.data.index.manifest import ManifestSheet
 from datavector.data.index.multilabel import AddNote
 from datavector.data.index.row_rules import CONSENT, YES_OR_NO, Reading, Rule, Table, format_values
 from datavector.data.index.rows import Consent, IndexRow, Reason, in_use
-from datavector.data.index.spreadsheet import cell_text
 from datavector.data.index.study_dates import Headers
 from datavector.data.input_errors import UNKNOWN_PATIENT, WarningNote, format_rows, raise_row_problems
 from datavector.data.notes import Note, summary_of
-from datavector.data.records import ManifestOptions
 from datavector.errors import DataError
 from datavector.utils.console import format_count
 from datavector.utils.names import normalize_label, normalize_name
@@ -41,27 +39,30 @@ BY_IMAGE = Scope("image", "as there are no patient IDs")
 BY_FOLDER = Scope("folder", "by its name")
 
 
-def count_scopes(
-    rows: Sequence[IndexRow], headers: Headers, sheet: ManifestSheet | None, options: ManifestOptions
-) -> Counter[Scope]:
+def count_scopes(rows: Sequence[IndexRow], headers: Headers, sheet: ManifestSheet | None) -> Counter[Scope]:
     """Count the images in use by what stands for their patient. A column that the hospital has named is believed."""
     scope_by_id = {header.study: Scope("examination", "by the DICOM study") for header in headers.values()}
     scope_by_id |= {header.patient: Scope("patient", "by the DICOM PatientID") for header in headers.values()}
-    columns = sheet.columns if sheet else {}
-    mapped_names = {normalize_name(column): name for name, column in options.columns.items()}
-    for key, unit in (("study", "examination"), ("lesion", "lesion"), ("group", "patient")):
-        if sheet and (column := columns[key]):
-            is_lesion = normalize_name(mapped_names.get(normalize_name(column), column)) in LESION_COLUMNS
-            ids = (normalize("NFKC", cell_text(row.cells, column)) for row in sheet.table.values())
-            scope_by_id |= dict.fromkeys(ids, Scope("lesion" if is_lesion else unit, f"by the column {column!r}"))
-    scope_by_id[""] = Scope("case", f"by the column {columns['case']!r}") if columns.get("case") else BY_IMAGE
+    scope_by_id[""] = BY_IMAGE
+    if sheet:
+        scope_by_id |= _scopes_of_columns(sheet)
     ids_by_image = {row.image_ref: row.record.group for row in in_use(rows)}
     return Counter(scope_by_id.get(patient_id, BY_FOLDER) for patient_id in ids_by_image.values())
 
 
-def report_consent(
-    sheet: ManifestSheet, options: ManifestOptions, rows: Sequence[IndexRow], scopes: Counter[Scope], add_note: AddNote
-) -> Note:
+def _scopes_of_columns(sheet: ManifestSheet) -> dict[str, Scope]:
+    mapped_names = {normalize_name(column): name for name, column in sheet.options.columns.items()}
+    scope_by_id = dict[str, Scope]()
+    for key, unit in (("study", "examination"), ("lesion", "lesion"), ("group", "patient")):
+        column = sheet.columns[key]
+        is_lesion = normalize_name(mapped_names.get(normalize_name(column), column)) in LESION_COLUMNS
+        ids = (normalize("NFKC", sheet.cell(row, key)) for row in sheet.table.values() if column)
+        scope_by_id |= dict.fromkeys(ids, Scope("lesion" if is_lesion else unit, f"by the column {column!r}"))
+    case = sheet.columns["case"]
+    return scope_by_id | {"": Scope("case", f"by the column {case!r}") if case else BY_IMAGE}
+
+
+def report_consent(sheet: ManifestSheet, rows: Sequence[IndexRow], scopes: Counter[Scope], add_note: AddNote) -> Note:
     """Return the report, and add its warnings. Its `summary` is for logs, and quotes no cell.
 
     Raises:
@@ -74,7 +75,7 @@ def report_consent(
         lines = [f"Consent is read {_describe_scopes(scopes)}: it is given if {conditions}."]
         lines += [_describe_answers(rule, sheet.table, add_note) for rule in rules]
         lines.append(_describe_objections(rows, add_note))
-    if unused_columns := sheet.unused_columns(options):  # one of them may record refusals
+    if unused_columns := sheet.unused_columns():  # one of them may record refusals
         lines.append(f"Unused columns: {', '.join(map(repr, unused_columns))}.")
     return Note(" ".join(map(summary_of, lines)), detail=["\n".join(lines)])
 

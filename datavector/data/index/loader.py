@@ -85,7 +85,7 @@ def read_index(source: Path, options: ManifestOptions, add_note: AddNote) -> Ind
     if fault and not options.defers_fault:
         raise fault
     if sheet:
-        rows = list_rows(sheet, options, add_note)
+        rows = list_rows(sheet, add_note)
         _leave_out(rows, dict.fromkeys(find_masks(_files(rows), add_note), "mask"))
     else:
         rows = read_folder(source, classes, add_note)
@@ -107,8 +107,8 @@ def read_index(source: Path, options: ManifestOptions, add_note: AddNote) -> Ind
     if count := len({row.record.joint_id for row in in_use(rows)} - {""}):
         subject = format_count(count, "patient has", "patients have")
         add_note(f"{subject} several IDs, such as 7 and 007, or 12_L and 12_R (data.join_similar_ids).")
-    scopes = count_scopes(rows, headers, sheet, options)
-    consent = report_consent(sheet, options, rows, scopes, add_note) if sheet else NO_CONSENT
+    scopes = count_scopes(rows, headers, sheet)
+    consent = report_consent(sheet, rows, scopes, add_note) if sheet else NO_CONSENT
 
     # 4. Take each image once, group the images into cases, and leave out whoever shares one with an objector.
     records = [*{row.image_ref: row.record for row in in_use(rows)}.values()]

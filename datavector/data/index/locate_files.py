@@ -57,7 +57,7 @@ class RowTarget(NamedTuple):
     """The images that one manifest row refers to.
 
     Attributes:
-        image_refs: the images. A named file has frame 0, even if the row selects a frame.
+        image_refs: the images. Frame 0 is the whole file.
         is_group: whether the row names a folder, patient or study rather than one file.
         problem: why the row cannot be accepted. Any images are then a guess: all that the row may mean.
     """
@@ -66,10 +66,13 @@ class RowTarget(NamedTuple):
     is_group: bool = False
     problem: Problem | None = None
 
+    def at_frame(self, frame: int) -> RowTarget:
+        return self._replace(image_refs=[(path, frame) for path, _ in self.image_refs])
+
 
 NO_TARGET = RowTarget()
 ResolvedRows = tuple[Sequence[RowTarget], Mapping[Path, DicomInfo]]
-"""The targets of the accepted rows and then of the others; and the headers in the folders that accepted rows name."""
+"""The targets of the accepted rows and then of the others; and the headers of the rows that name several files."""
 
 
 def target_files(targets: Iterable[RowTarget]) -> set[Path]:
@@ -114,7 +117,7 @@ def resolve_ids(
         RowTarget(image_refs, bool(image_refs), ROUNDED_ID if SCIENTIFIC_NOTATION.fullmatch(name) else None)
         for name, image_refs in zip(others, all_refs[len(names) :], strict=True)
     ]
-    return targets, {}
+    return targets, read_headers(target_files(targets))
 
 
 def resolve_paths(

@@ -156,6 +156,7 @@ class ManifestSheet(NamedTuple):
     """
 
     location: str
+    options: ManifestOptions
     root: Path
     header: Sequence[str]
     table: Table
@@ -166,13 +167,17 @@ class ManifestSheet(NamedTuple):
     error_cells: ErrorCells
     fault: DataError | None = None
 
-    def unused_columns(self, options: ManifestOptions) -> list[str]:
+    def cell(self, row: TableRow, column: str) -> str:
+        """Return the text of a standard column, such as "split"; "" if there is none."""
+        return cell_text(row.cells, self.columns[column])
+
+    def unused_columns(self) -> list[str]:
         """Return the columns that are neither standard ones, labels or subgroups, nor in a rule."""
         used = {
             *self.columns.values(),
             *self.label_format.columns,
-            *find_subgroup_columns(self.location, self.header, options.subgroup_columns).values(),
-            *(rule.column for rule in column_rules(options, self.header)),
+            *find_subgroup_columns(self.location, self.header, self.options.subgroup_columns).values(),
+            *(rule.column for rule in column_rules(self.options, self.header)),
         }
         return [name for name in self.header if name and name not in used]
 
@@ -268,7 +273,7 @@ def _parse_sheet(location: str, root: Path, sheet: Sheet, options: ManifestOptio
     subgroup_columns = find_subgroup_columns(location, header, options.subgroup_columns).values()
     reject_error_cells(location, error_cells, {*label_format.columns, *subgroup_columns})
     parsed = ManifestSheet(
-        location, root, header, table, accepted, sheet.hidden_rows, columns, label_format, error_cells
+        location, options, root, header, table, accepted, sheet.hidden_rows, columns, label_format, error_cells
     )
     visible_names = {index: name for index, name in enumerate(header) if index not in sheet.hidden_columns}
     return parsed._replace(fault=_find_repeated_labels(parsed, visible_names, cell_rows) or _find_unsplit_lists(parsed))

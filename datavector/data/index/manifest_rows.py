@@ -5,9 +5,10 @@ Tests: tests/datavector/data/index/test_manifest.py, tests/datavector/data/index
 
 import re
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Mapping, Sequence, Set
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import replace
 from itertools import groupby
+from pathlib import Path
 
 from datavector.data.index.body_sides import RowSides, check_sides
 from datavector.data.index.dicom_headers import read_headers
@@ -46,7 +47,7 @@ from datavector.data.input_errors import (
 )
 from datavector.data.io.dicom import DicomInfo
 from datavector.data.patient_identity import hash_identifier
-from datavector.data.records import SPLIT_ALIASES, ImageRecord, ImageRef, ManifestOptions
+from datavector.data.records import SPLIT_ALIASES, ImageRecord
 from datavector.errors import UnreadableData
 from datavector.utils.console import format_count
 from datavector.utils.names import normalize_name
@@ -57,91 +58,81 @@ MAX_NOT_EXPORTED_FRACTION = 0.2  # if more of the listed patients have no files,
 MIN_NAMED_PATIENT_FOLDERS = 10  # fewer folders without a number may be `patient_photos` and `patient_scans`
 PATIENT_FOLDER = re.compile(r"(?<![^/\\])patient(?!s[\W\d_]) ?[\w-]+(?=[/\\])", re.IGNORECASE)  # as in CheXpert's paths
 
-Targets = Mapping[int, RowTarget]
-"""The images of each row of the table, by its number."""
 
-
-def list_rows(sheet: ManifestSheet, options: ManifestOptions, add_note: AddNote) -> list[IndexRow]:
+def list_rows(sheet: ManifestSheet, add_note: AddNote) -> list[IndexRow]:
     """Return the index's rows, in the table's order. All invalid rows are reported in one error.
 
     Single labels stay as the manifest spells them; findings are already mapped to classes.
     """
-    table = sheet.table
-
     # 1. Find each row's images.
-    undated, headers = _locate_images(sheet, options, add_note)
-    targets = _narrow_to_dates(sheet, undated, headers, add_note)
-    ids = _listed_ids(sheet, targets)
-    rows = _create_rows(sheet, options, targets, ids, headers)
-    named_files = target_files(targets.values())
-    other_days = {
-        path: number
-        for number, target in undated.items()
-        for path in (target_files([target]) - named_files if target is not targets[number] else ())
-    }
-    rows += [
-        IndexRow(ImageRecord(path, (), group=ids[number]), number, reason=Reason.NOT_NAMED)
-        for path, number in sorted(other_days.items())
-    ]
+    headers = _locate_images(sheet, add_note)
+    other_days = _narrow_to_dates(sheet, headers, add_note)
+    ids = _listed_ids(sheet)
+    rows = [*_create_rows(sheet, ids, headers)]
+    for path, number in other_days.items():
+        rows.append(IndexRow(ImageRecord(path, (), group=ids[number]), number, reason=Reason.NOT_NAMED))
 
     # 2. Find their patients, and apply the refusals.
-    identify_patients(rows, in_folders=False, joins=options.joins_ids)
-    trace_objectors(sheet.location, rows, table, joins=options.joins_ids)
-    covered = {number: _image_refs(sheet, row, targets[number]) for number, row in table.items() if row.is_refusal}
+    identify_patients(rows, in_folders=False, joins=sheet.options.joins_ids)
+    trace_objectors(sheet, rows)
     accepted = in_use(rows)
-    apply_refusals(rows, table, covered)
+    apply_refusals(sheet, rows)
 
     # 3. Check and label the others. An objector's rows need not be valid: the files may be deleted already.
-    objectors = table.keys() - {row.number for row in rows if row.reason is not Reason.OBJECTION}
-    problems = _find_problems(sheet, targets, ids, objectors)
-    _read_labels(sheet, options, rows, targets, problems, add_note)
-    report_refusals(sheet.location, rows, accepted, table, add_note)
-    _add_notes(sheet, options, rows, targets, headers, add_note)
+    problems = _find_problems(sheet, ids, {row.number for row in rows if row.reason is not Reason.OBJECTION})
+    _read_labels(sheet, in_use(rows), problems, add_note)
+    report_refusals(sheet, rows, accepted, add_note)
+    _add_notes(sheet, in_use(rows), headers, add_note)
     return rows
 
 
-def _locate_images(sheet: ManifestSheet, options: ManifestOptions, add_note: AddNote) -> tuple[Targets, Headers]:
-    """Resolve the rows' names, and return the headers that tell the studies of accepted rows apart."""
-    accepted = sheet.accepted
+def _locate_images(sheet: ManifestSheet, add_note: AddNote) -> Headers:
+    """Give each row its target, and return the headers that tell the studies of such targets apart."""
     others = [row for row in sheet.table.values() if not row.is_accepted]
+    rows = [*sheet.accepted, *others]
     resolve = resolve_paths if sheet.columns["file"] else resolve_ids
-    names = [row.name for row in accepted], [row.name for row in others]
+    names = [row.name for row in sheet.accepted], [row.name for row in others]
     try:
-        found, headers = resolve(*names, sheet.root, options, add_note)
+        targets, headers = resolve(*names, sheet.root, sheet.options, add_note)
     except OSError as error:
         raise UnreadableData(
             f"a folder of the manifest's images cannot be listed ({error.strerror})",
             remedy="give the user that runs DataVector permission to read it",
         ) from error
-    rows = [*accepted, *others]
-    studies = [cell_text(row.cells, sheet.columns["case"]) for row in rows]
-    if not sheet.columns["file"]:
-        headers = read_headers(target_files(found))
-    elif options.classes.is_case_level:
-        needed = (target for row, study, target in zip(rows, studies, found, strict=True) if row.is_accepted or study)
+    if sheet.columns["file"] and sheet.options.classes.is_case_level:
+        studies = [sheet.cell(row, "case") for row in rows]
+        needed = (target for row, study, target in zip(rows, studies, targets, strict=True) if row.is_accepted or study)
         headers = read_headers(target_files(needed))
-        found = narrow_to_studies(found, studies, headers)
-    return {row.number: target for row, target in zip(rows, found, strict=True)}, headers
+        targets = narrow_to_studies(targets, studies, headers)
+    for row, target in zip(rows, targets, strict=True):
+        frame = sheet.cell(row, "frame")
+        is_one_frame = FRAME_NUMBER.fullmatch(frame) and not target.is_group
+        row.target = target.at_frame(int(frame)) if is_one_frame else target
+    return headers
 
 
-def _narrow_to_dates(sheet: ManifestSheet, targets: Targets, headers: Headers, add_note: AddNote) -> Targets:
-    columns = sheet.columns
-    if columns["file"] and not (columns["date"] and headers):
-        return targets
-    reject_error_cells(sheet.location, sheet.error_cells, {columns["date"]})
-    numbers = [row.number for row in sheet.accepted]
+def _narrow_to_dates(sheet: ManifestSheet, headers: Headers, add_note: AddNote) -> dict[Path, int]:
+    """Narrow each row's target to its day. Return the files of the days that no row names, with a patient's row."""
+    if sheet.columns["file"] and not (sheet.columns["date"] and headers):
+        return {}
+    reject_error_cells(sheet.location, sheet.error_cells, {sheet.columns["date"]})
+    numbers = defaultdict[Path, dict[str, int]](dict)  # by patient, since a folder may hold the studies of several
+    for number, row in sheet.table.items():
+        for path, _ in () if row.target.problem else row.target.image_refs:
+            numbers[path][row.patient] = number
     names = [row.name for row in sheet.accepted]
-    dates = [cell_text(row.cells, columns["date"]) for row in sheet.accepted]
-    undated = [targets[number] for number in numbers]
+    dates = [sheet.cell(row, "date") for row in sheet.accepted]
+    undated = [row.target for row in sheet.accepted]
     dated = narrow_to_dates(names, undated, dates, headers, add_note)
     _note_not_exported(names, dated, add_note)
-    narrowed = {**targets, **dict(zip(numbers, dated, strict=True))}
-    orders = [] if columns["file"] else plausible_date_orders(names, undated, dates, headers)
-    for number, row in sheet.table.items():
+    for row, target in zip(sheet.accepted, dated, strict=True):
+        row.target = target
+    orders = [] if sheet.columns["file"] else plausible_date_orders(names, undated, dates, headers)
+    for row in sheet.table.values():
         if not row.is_accepted:
-            date = cell_text(row.cells, columns["date"])
-            narrowed[number] = narrow_refusal_to_date(row.name, targets[number], date, orders, headers)
-    return narrowed
+            row.target = narrow_refusal_to_date(row.name, row.target, sheet.cell(row, "date"), orders, headers)
+    named_files = target_files(row.target for row in sheet.table.values())
+    return {path: min(rows.values()) for path, rows in numbers.items() if path not in named_files and len(rows) == 1}
 
 
 def _note_not_exported(names: Sequence[str], targets: Sequence[RowTarget], add_note: AddNote) -> None:
@@ -159,20 +150,20 @@ def _note_not_exported(names: Sequence[str], targets: Sequence[RowTarget], add_n
         add_note(WarningNote(text))
 
 
-def _listed_ids(sheet: ManifestSheet, targets: Targets) -> dict[int, str]:
+def _listed_ids(sheet: ManifestSheet) -> dict[int, str]:
     """Return each row's ID: its patient, else its lesion, else from its path, else the name of its folder or study.
 
     Neither path nor name is used if the DICOM headers identify the patients of all such rows.
     """
     table = sheet.table
-    ids = {number: row.patient or cell_text(row.cells, sheet.columns["lesion"]) for number, row in table.items()}
+    ids = {number: row.patient or sheet.cell(row, "lesion") for number, row in table.items()}
     folders = _patient_folders([row.name for row in table.values()])
     fallbacks = {
         number: folder or row.name
         for (number, row), folder in zip(table.items(), folders, strict=True)
-        if not ids[number] and (folder or targets[number].is_group)
+        if not ids[number] and (folder or row.target.is_group)
     }
-    files = target_files(targets[number] for number in fallbacks if table[number].is_accepted)
+    files = target_files(table[number].target for number in fallbacks if table[number].is_accepted)
     return ids | fallbacks if files - find_patient_ids(read_headers(files)).keys() else ids
 
 
@@ -186,41 +177,25 @@ def _patient_folders(names: Sequence[str]) -> list[str]:
     return patients if len(distinct) >= minimum else [""] * len(names)
 
 
-def _create_rows(
-    sheet: ManifestSheet, options: ManifestOptions, targets: Targets, ids: Mapping[int, str], headers: Headers
-) -> list[IndexRow]:
-    """Create an index row for each image of each row, with the label cell as it is written."""
-    columns = sheet.columns
-    read_subgroups = make_subgroup_reader(sheet.location, sheet.header, options.subgroup_columns)
-    rows = []
-    for number, table_row in sheet.table.items():
-        cells, target = table_row.cells, targets[number]
+def _create_rows(sheet: ManifestSheet, ids: Mapping[int, str], headers: Headers) -> Iterator[IndexRow]:
+    """Yield an index row for each image of each row, with the label cell as it is written."""
+    read_subgroups = make_subgroup_reader(sheet.location, sheet.header, sheet.options.subgroup_columns)
+    for number, row in sheet.table.items():
         # Only an objection takes a guess for its images. Otherwise strangers would seem to be one patient.
-        if target.problem and not table_row.objects:
-            target = NO_TARGET
+        target = NO_TARGET if row.target.problem and not row.objects else row.target
         reason = None if target.image_refs else Reason.NO_IMAGE
-        if table_row.broken_rule:
-            reason = Reason.NO_ANSWER if table_row.is_refusal else Reason.NOT_SELECTED
-        labels = (cells[columns["label"]],) if cells.get(columns["label"]) else ()
-        split = SPLIT_ALIASES.get(cell_text(cells, columns["split"]).lower(), "")
-        subgroups = read_subgroups(cells) if table_row.is_accepted else {}
-        lost_file = sheet.root / table_row.name if table_row.name and not target.image_refs else NO_FILE
-        for path, frame in _image_refs(sheet, table_row, target) or [(NO_FILE, 0)]:
+        if row.broken_rule:
+            reason = Reason.NO_ANSWER if row.is_refusal else Reason.NOT_SELECTED
+        labels = (label,) if (label := sheet.cell(row, "label")) else ()
+        split = SPLIT_ALIASES.get(sheet.cell(row, "split").lower(), "")
+        lost_file = sheet.root / row.name if row.name and not target.image_refs else NO_FILE
+        for path, frame in target.image_refs or [(NO_FILE, 0)]:
             study = ""
-            if options.classes.is_case_level and path != NO_FILE:
-                fallback = table_row.name if target.is_group else cell_text(cells, columns["lesion"])
-                study = _study(cell_text(cells, columns["case"]), headers.get(path)) or fallback
-            record = ImageRecord(path, labels, split, ids[number], frame, subgroups, study)
-            rows.append(IndexRow(record, number, table_row.answers, lost_file, reason, table_row.failure))
-    return rows
-
-
-def _image_refs(sheet: ManifestSheet, row: TableRow, target: RowTarget) -> Sequence[ImageRef]:
-    """Return a row's images: whole files, unless it names one file and a valid frame."""
-    frame = cell_text(row.cells, sheet.columns["frame"])
-    if target.is_group or not FRAME_NUMBER.fullmatch(frame):
-        return target.image_refs
-    return [(path, int(frame)) for path, _ in target.image_refs]
+            if sheet.options.classes.is_case_level and target.image_refs:
+                fallback = row.name if target.is_group else sheet.cell(row, "lesion")
+                study = _study(sheet.cell(row, "case"), headers.get(path)) or fallback
+            record = ImageRecord(path, labels, split, ids[number], frame, read_subgroups(row.cells), study)
+            yield IndexRow(record, number, row.answers, lost_file, reason, row.failure)
 
 
 def _study(cell: str, header: DicomInfo | None) -> str:
@@ -228,33 +203,30 @@ def _study(cell: str, header: DicomInfo | None) -> str:
     return header.study if header and (not cell or header.study == hash_identifier(cell)) else cell
 
 
-def _find_problems(
-    sheet: ManifestSheet, targets: Targets, ids: Mapping[int, str], objectors: Set[int]
-) -> defaultdict[Problem, list[int]]:
-    """Find the invalid ones among the accepted rows, and among those that pass a patient's yes on."""
-    columns = sheet.columns
-    rows = [row for row in sheet.accepted if targets[row.number].problem is not NOT_EXPORTED]
-    names = [] if columns["file"] else [row.name for row in rows]
+def _find_problems(sheet: ManifestSheet, ids: Mapping[int, str], numbers: Set[int]) -> defaultdict[Problem, list[int]]:
+    """Find the invalid ones among those rows with these `numbers` that are accepted, or pass a patient's yes on."""
+    rows = [row for row in sheet.accepted if row.target.problem is not NOT_EXPORTED]
+    names = [] if sheet.columns["file"] else [row.name for row in rows]
     rounded_ids = _find_rounded_ids([*(ids[row.number] for row in rows), *names])
-    rounded_ids |= _find_rounded_ids(cell_text(row.cells, columns["case"]) for row in rows)
+    rounded_ids |= _find_rounded_ids(sheet.cell(row, "case") for row in rows)
+
+    def find_problem(row: TableRow) -> Problem | None:
+        split, frame = sheet.cell(row, "split"), sheet.cell(row, "frame")
+        if row.number in sheet.hidden_rows:
+            return HIDDEN_ROW
+        if row.is_patient_row:
+            return EMPTY_FILE_CELL if any(cell_text(row.cells, name) for name in sheet.label_format.columns) else None
+        if rounded_ids & {ids[row.number], row.name, sheet.cell(row, "case")}:
+            return ROUNDED_ID
+        if row.target.problem or (split and split.lower() not in SPLIT_ALIASES):
+            return row.target.problem or INVALID_SPLIT
+        if frame and row.target.is_group:
+            return FRAME_WITHOUT_FILE
+        return INVALID_FRAME if frame and not FRAME_NUMBER.fullmatch(frame) else None
+
     problems = defaultdict[Problem, list[int]](list)
     for row in [*(row for row in sheet.table.values() if row.is_patient_row and not row.is_refusal), *rows]:
-        target = targets[row.number]
-        split, frame, study = (cell_text(row.cells, columns[name]) for name in ("split", "frame", "case"))
-        if row.number in sheet.hidden_rows:
-            problem: Problem | None = HIDDEN_ROW
-        elif row.is_patient_row:
-            has_mark = any(cell_text(row.cells, column) for column in sheet.label_format.columns)
-            problem = EMPTY_FILE_CELL if has_mark else None
-        elif rounded_ids & {ids[row.number], row.name, study}:
-            problem = ROUNDED_ID
-        elif split and split.lower() not in SPLIT_ALIASES:
-            problem = target.problem or INVALID_SPLIT
-        elif frame and (target.is_group or not FRAME_NUMBER.fullmatch(frame)):
-            problem = target.problem or (FRAME_WITHOUT_FILE if target.is_group else INVALID_FRAME)
-        else:
-            problem = target.problem
-        if problem and row.number not in objectors:
+        if row.number in numbers and (problem := find_problem(row)):
             problems[problem].append(row.number)
     return problems
 
@@ -271,55 +243,42 @@ def _find_rounded_ids(identifiers: Iterable[str]) -> set[str]:
 
 
 def _read_labels(
-    sheet: ManifestSheet,
-    options: ManifestOptions,
-    rows: Sequence[IndexRow],
-    targets: Targets,
-    problems: defaultdict[Problem, list[int]],
-    add_note: AddNote,
+    sheet: ManifestSheet, rows: Sequence[IndexRow], problems: defaultdict[Problem, list[int]], add_note: AddNote
 ) -> None:
-    """Give each row in use its image's labels, from all rows of that image. Raise these and the other `problems`."""
-    is_multilabel = options.classes.is_multilabel
+    """Give each row its image's labels, from all rows of that image. Raise their problems with the other `problems`."""
+    is_multilabel = sheet.options.classes.is_multilabel
     collector = LabelCollector(sheet.label_format)
     invalid = {number for numbers in problems.values() for number in numbers}
-    for row in in_use(rows):
-        cells = sheet.table[row.number].cells
-        reader = cells.get(sheet.columns["reader"], "") if is_multilabel else ""
-        if row.number not in invalid and (earlier := collector.add(row.number, row.record, cells, reader)):
-            conflict = CONFLICTING_STUDY_ROWS if targets[row.number].is_group else CONFLICTING_IMAGE_ROWS
+    for row in rows:
+        table_row = sheet.table[row.number]
+        reader = table_row.cells.get(sheet.columns["reader"], "") if is_multilabel else ""
+        if row.number not in invalid and (earlier := collector.add(row.number, row.record, table_row.cells, reader)):
+            conflict = CONFLICTING_STUDY_ROWS if table_row.target.is_group else CONFLICTING_IMAGE_ROWS
             problems[conflict] += [earlier, row.number]
-    labels = collector.labels(sheet.location, options, problems, add_note)
+    labels = collector.labels(sheet.location, sheet.options, problems, add_note)
     looks_multilabel = sheet.columns["reader"] or {*map(normalize_name, sheet.header)} & {*NO_FINDING_ALIASES}
     for problem in (NOT_ONE_HOT, CONFLICTING_IMAGE_ROWS):
         if problem in problems and looks_multilabel and not is_multilabel:
             problems[replace(problem, remedy=SINGLE_LABEL_REMEDY)] = problems.pop(problem)
     raise_row_problems(sheet.location, problems)
-    for row in in_use(rows):
+    for row in rows:
         row.change(labels=labels[row.image_ref])
         if not row.record.labels:
             row.leave_out(Reason.NO_FINDING)
 
 
-def _add_notes(
-    sheet: ManifestSheet,
-    options: ManifestOptions,
-    rows: Sequence[IndexRow],
-    targets: Targets,
-    headers: Headers,
-    add_note: AddNote,
-) -> None:
+def _add_notes(sheet: ManifestSheet, rows: Sequence[IndexRow], headers: Headers, add_note: AddNote) -> None:
     """Tell of the rows that label several images, and raise UnreadableData if that may reach the wrong side."""
-    groups = [targets[row.number] for row in sheet.accepted if targets[row.number].is_group]
-    if groups and not options.classes.is_case_level:
-        image_count = format_count(sum(len(target.image_refs) for target in groups), "image")
-        row_count = format_count(len(groups), "row")
-        add_note(f"{row_count} for patients, studies or folders: the labels count for all their {image_count}.")
+    is_case_level = sheet.options.classes.is_case_level
+    grouped = [row for row in rows if sheet.table[row.number].target.is_group]
     sides = [
         RowSides.of(number, sheet.table[number].cells, [row.record for row in members], headers)
-        for number, members in groupby(in_use(rows), lambda row: row.number)
-        if targets[number].is_group
+        for number, members in groupby(grouped, lambda row: row.number)
     ]
-    check_sides(sheet.location, sides, sheet.columns["label"], add_note, is_case_level=options.classes.is_case_level)
+    if grouped and not is_case_level:
+        row_count, image_count = format_count(len(sides), "row"), format_count(len(grouped), "image")
+        add_note(f"{row_count} for patients, studies or folders: the labels count for all their {image_count}.")
+    check_sides(sheet.location, sides, sheet.columns["label"], add_note, is_case_level=is_case_level)
     cells = [row.cells for row in sheet.accepted]
-    for note in describe_unread_cells(sheet.location, sheet.header, options.subgroup_columns, cells):
+    for note in describe_unread_cells(sheet.location, sheet.header, sheet.options.subgroup_columns, cells):
         add_note(note)

@@ -8,13 +8,13 @@ Tests: tests/datavector/data/index/test_consent.py, tests/datavector/data/index/
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
 from datavector.data.index.dicom_headers import read_headers
+from datavector.data.index.manifest import ManifestSheet
 from datavector.data.index.multilabel import AddNote
 from datavector.data.index.patient_ids import find_owners, header_keys
-from datavector.data.index.row_rules import Table
 from datavector.data.index.rows import NO_FILE, Consent, IndexRow, Reason, in_use
 from datavector.data.index.study_lookup import SCIENTIFIC_NOTATION
 from datavector.data.input_errors import (
@@ -26,19 +26,20 @@ from datavector.data.input_errors import (
     raise_row_problems,
 )
 from datavector.data.patient_identity import MAX_EXPORTS, connect, id_keys
-from datavector.data.records import ImageRecord, ImageRef, ManifestOptions
+from datavector.data.records import ImageRecord, ManifestOptions
 from datavector.errors import DataError
 from datavector.utils.console import format_count, format_list
 
 MAX_OBJECTION_FRACTION = 0.2  # of the images; an ID with more is probably a placeholder, such as `0`
 
 
-def trace_objectors(location: str, rows: Sequence[IndexRow], table: Table, *, joins: bool) -> None:
+def trace_objectors(sheet: ManifestSheet, rows: Sequence[IndexRow]) -> None:
     """Give each row without an ID in the table the keys of its DICOM header, and of the rows with its file or header.
 
     Raises:
         UnreadableData: the patient of an objection cannot be told.
     """
+    table, joins = sheet.table, sheet.options.joins_ids
     objections = [table_row for table_row in table.values() if table_row.objects]
     unnamed = [row for row in rows if objections and not table[row.number].patient]
     headers = read_headers(row.record.path for row in rows if unnamed and row.has_image)
@@ -67,33 +68,30 @@ def trace_objectors(location: str, rows: Sequence[IndexRow], table: Table, *, jo
             problems[ROUNDED_ID].append(objection.number)
         elif not objection.patient and objection.number not in traced:
             problems[UNKNOWN_OBJECTOR].append(objection.number)
-    raise_row_problems(location, problems)
+    raise_row_problems(sheet.location, problems)
 
 
-def apply_refusals(rows: Sequence[IndexRow], table: Table, covered: Mapping[int, Sequence[ImageRef]]) -> None:
-    """Leave out the rows of objectors, and the images of refusals.
-
-    Args:
-        covered: by the number of each refusal, the images that it may mean. Frame 0 is the whole file.
-    """
+def apply_refusals(sheet: ManifestSheet, rows: Sequence[IndexRow]) -> None:
+    """Leave out the rows of objectors, and every image that a refusal may mean."""
+    table = sheet.table
+    refusals = {number: row for number, row in table.items() if row.is_refusal}
     refusals_by_file = defaultdict[Path, list[tuple[int, int]]](list)
-    for number, image_refs in covered.items():
-        for path, frame in image_refs:
+    for number, refusal in refusals.items():
+        for path, frame in refusal.target.image_refs:
             refusals_by_file[path].append((number, frame))
     objecting = [row for row in rows if row.consent is Consent.OBJECTS]
     objections_by_key = {key: row.number for row in reversed(objecting) for key in row.keys}
     # A refusal that names nothing but a patient covers all of that patient's images.
-    refusals_by_patient = {
-        row.record.patient: row.number for row in reversed(rows) if row.number in covered and not table[row.number].name
-    }
+    unnamed = {number for number, refusal in refusals.items() if not refusal.name}
+    refusals_by_patient = {row.record.patient: row.number for row in reversed(rows) if row.number in unnamed}
 
     objections = defaultdict[str, list[int]](list)  # by patient
-    for row in rows if covered else ():
+    for row in rows if refusals else ():
         record = row.record
         numbers = [objections_by_key[key] for key in row.keys if key in objections_by_key]
         if row.reason is None:
-            refusals = refusals_by_file.get(record.path, ())
-            numbers += [number for number, frame in refusals if frame == record.frame or not (frame and record.frame)]
+            frames = refusals_by_file.get(record.path, ())
+            numbers += [number for number, frame in frames if frame == record.frame or not (frame and record.frame)]
             numbers += filter(None, [refusals_by_patient.get(record.patient)])
         for number in numbers:
             if table[number].objects:
@@ -106,27 +104,28 @@ def apply_refusals(rows: Sequence[IndexRow], table: Table, covered: Mapping[int,
 
 
 def report_refusals(
-    location: str, rows: Sequence[IndexRow], accepted: Sequence[IndexRow], table: Table, add_note: AddNote
+    sheet: ManifestSheet, rows: Sequence[IndexRow], accepted: Sequence[IndexRow], add_note: AddNote
 ) -> None:
     """Tell which `accepted` rows the refusals have overridden. Raise DataError if that is all, or too many for one."""
-    _require_plausible(location, rows, accepted, table)
+    _require_plausible(sheet, rows, accepted)
     notes = []
     if overridden := [row for row in accepted if row.reason is Reason.OBJECTION]:
         notes.append(_describe(overridden, "the patient objects in another row"))
     if overridden := [row for row in accepted if row.reason is Reason.NO_ANSWER]:
-        columns = {repr(rule.column) for row in overridden if (rule := table[row.cause].broken_rule)}
+        columns = {repr(rule.column) for row in overridden if (rule := sheet.table[row.cause].broken_rule)}
         text = _describe(overridden, f"another row has no answer in {format_list(sorted(columns))}")
         notes.append(WarningNote(f"{text} Fill in the answer, or remove that row."))
     if notes and not in_use(rows):
         raise DataError(
-            f"{location} has no image left: {' '.join(notes).removesuffix('.')}",
+            f"{sheet.location} has no image left: {' '.join(notes).removesuffix('.')}",
             remedy="remove a failing row if it is outdated, or let each row name only its own files",
         )
     for note in notes:
         add_note(note)
 
 
-def _require_plausible(location: str, rows: Sequence[IndexRow], accepted: Sequence[IndexRow], table: Table) -> None:
+def _require_plausible(sheet: ManifestSheet, rows: Sequence[IndexRow], accepted: Sequence[IndexRow]) -> None:
+    table = sheet.table
     objectors = [row for row in rows if row.reason is Reason.OBJECTION]
     # Each objection, and each row that would have inherited its yes, stands for an image of its own.
     heirs = {
@@ -139,7 +138,7 @@ def _require_plausible(location: str, rows: Sequence[IndexRow], accepted: Sequen
     for number, count in sorted(Counter([*causes.values(), *heirs.values()]).items()):
         if number and count > MAX_OBJECTION_FRACTION * total:
             raise DataError(
-                f"{location}, row {number}: this objection would exclude {format_count(count, 'image')} of other "
+                f"{sheet.location}, row {number}: this objection would exclude {format_count(count, 'image')} of other "
                 "rows, over a fifth of all, so its patient ID may stand for many people",
                 remedy="give each patient an ID of their own; if it is one patient, answer no in all of their rows",
             )

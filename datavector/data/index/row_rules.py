@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from functools import cached_property
 
+from datavector.data.index.locate_files import NO_TARGET, RowTarget
 from datavector.data.index.multilabel import AddNote, NumberedRows, Row
 from datavector.data.index.rows import Consent
 from datavector.data.index.spreadsheet import cell_text, is_error_value
@@ -88,6 +89,7 @@ class TableRow:
         is_patient_row: whether it lists no image, and only holds a patient's consent, as in an export of REDCap.
         readings: by each rule of `data.consent`.
         broken_rule: one that it fails, and if possible one of `data.consent`.
+        target: its images, once `manifest_rows` has found them.
     """
 
     number: int
@@ -97,6 +99,7 @@ class TableRow:
     is_patient_row: bool = False
     readings: dict[Rule, Reading] = field(default_factory=dict)
     broken_rule: Rule | None = None
+    target: RowTarget = NO_TARGET
 
     @property
     def is_accepted(self) -> bool:

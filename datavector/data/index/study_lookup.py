@@ -56,32 +56,6 @@ def find_studies(
 
     id_kind = max(ID_KINDS, key=lambda kind: sum(bool(look_up(kind, name)) for name in names))
     refs_per_name = [look_up(id_kind, name) for name in names]
-    matched_paths = {path for image_refs in refs_per_name for path, _ in image_refs}
-    anonymous_count = sum(path not in matched_paths for path, _ in refs_by_id["patient"].pop("", ()))
-    unlisted_patient_images = unlisted_study_images = unlisted_patients = 0
-    for patient_refs in refs_by_id["patient"].values():
-        unmatched_count = sum(path not in matched_paths for path, _ in patient_refs)
-        if unmatched_count == len(patient_refs):
-            unlisted_patient_images += unmatched_count
-            unlisted_patients += 1
-        else:
-            unlisted_study_images += unmatched_count
-    if unlisted_patients:
-        left_out = format_count(unlisted_patient_images, "image")
-        add_note(
-            f"The manifest does not name {format_count(unlisted_patients, 'patient')} of the files: {left_out} left "
-            "out."
-        )
-    if unlisted_study_images:
-        add_note(
-            f"{format_count(unlisted_study_images, 'image')} left out, of studies that the manifest does not name."
-        )
-    if anonymous_count:
-        add_note(f"{format_count(anonymous_count, 'image')} left out whose header names no patient.")
-    if id_kind == FOLDER:
-        named_paths = matched_paths | {path for name in refused_names for path, _ in look_up(FOLDER, name)}
-        if count := sum(path not in named_paths and path not in headers for path, _ in refs_by_id[FOLDER]["."]):
-            add_note(f"{format_count(count, 'image')} left out, in folders that the manifest does not name.")
     refs_by_spelling = defaultdict[str, list[ImageRef]](list)
     for name in set(names) if refused_names else ():
         refs_by_spelling[normalize_patient_id(name)] += look_up(id_kind, name)
@@ -95,7 +69,13 @@ def find_studies(
             *(image_ref for kind in other_kinds for image_ref in look_up(kind, name)),
         ]
 
-    return [*refs_per_name, *(look_up(id_kind, name) or guess(name) for name in refused_names)]
+    refs_per_name += [look_up(id_kind, name) or guess(name) for name in refused_names]
+    named_files = {path for image_refs in refs_per_name for path, _ in image_refs}
+    if unnamed := [path for path, _ in refs_by_id[FOLDER]["."] if path not in named_files]:
+        anonymous_count = sum(path in headers and not headers[path].patient for path in unnamed)
+        detail = f" The headers of {anonymous_count:,} have no PatientID." if anonymous_count else ""
+        add_note(f"{format_count(len(unnamed), 'image')} left out, which no row names.{detail}")
+    return refs_per_name
 
 
 def _numbers_rounded_to(text: str, names: Iterable[str]) -> list[str]:

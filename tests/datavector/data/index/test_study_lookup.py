@@ -24,7 +24,7 @@ def test_find_studies_matches_patient_study_accession_number_or_folder(tmp_path:
     }.items():
         studies = find_studies(names, tmp_path, notes.append)
         assert [[int(path.name[-1]) for path, _ in image_refs] for image_refs in studies] == expected
-    assert notes[0] == "The manifest does not name 1 patient of the files: 2 images left out."
+    assert notes[0] == "2 images left out, which no row names."
 
 
 @pytest.fixture
@@ -56,7 +56,7 @@ def test_patient_level_row_labels_all_images_of_patient(pacs_export: Path, heade
         (11, 2, "nevus", "012"),
     ]
     assert notes == [
-        "The manifest does not name 1 patient of the files: 4 images left out.",
+        "4 images left out, which no row names.",
         "2 rows match several studies each, and the label counts for all of them, also for earlier ones and "
         "follow-ups: name the right ones in a column StudyDate, StudyInstanceUID or AccessionNumber.",
         "2 rows for patients, studies or folders: the labels count for all their 9 images.",
@@ -98,10 +98,10 @@ def test_rows_without_files_are_skipped_with_note_unless_none_match(pacs_export:
     path.write_text("AccessionNumber,label\nA0,x\nA1,x\nA9,y\n")
     notes.clear()
     read_records(path, add_note=notes.append)
-    assert "2 images left out, of studies that the manifest does not name." not in notes
+    assert "9 images left out, which no row names." in notes
     path.write_text("AccessionNumber,label\nA0,x\nA2,x\n")
     read_records(path, add_note=notes.append)
-    assert "4 images left out, of studies that the manifest does not name." in notes
+    assert "9 images left out, which no row names." in notes
     path.write_text("patient,label\n7,x\n8,y\n")
     with pytest.raises(UnreadableData, match="rows 2, 3: no DICOM file has this patient"):
         read_records(path)
@@ -160,7 +160,4 @@ def test_images_without_patient_id_are_counted_apart_from_unlisted_patients(tmp_
         write_dicom(tmp_path / f"IM{number}", np.zeros((8, 8), np.uint8), PatientID=patient)
     notes = list[str]()
     find_studies(["P1"], tmp_path, notes.append)
-    assert notes == [
-        "The manifest does not name 1 patient of the files: 1 image left out.",
-        "2 images left out whose header names no patient.",
-    ]
+    assert notes == ["3 images left out, which no row names. The headers of 2 have no PatientID."]
