@@ -60,7 +60,7 @@ def normalize_label(label: str) -> str:
 
 def without_zero_decimals(cell: str) -> str:
     """Undo what pandas and spreadsheets do to a whole number: `7.0` and `7,00` become `7`. `7.000` may be 7000."""
-    number = re.fullmatch(r"(-?[0-9]+)[.,]00?", cell)
+    number = cell.endswith("0") and re.fullmatch(r"(-?[0-9]+)[.,]00?", cell)
     return number[1] if number else cell
 
 

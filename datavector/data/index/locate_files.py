@@ -222,6 +222,7 @@ class FileLocator:
         self._root = root
         self._classes = classes
         self._listings = dict[Path, tuple[FilesByName, FilesByName]]()
+        self._list_parent = cache(lambda parent: self._list_folder(root / parent))
         self._real_paths = dict[Path, Path]()
         self._whole_tree: FilesByName = {}  # filled only if `locate` had to search it
         self._root_names = {f"{root.absolute()}/"}  # the prefixes of absolute paths that are known to mean `root`
@@ -256,30 +257,39 @@ class FileLocator:
         if not any(names):
             return [NO_TARGET] * len(names)
 
+        files_by_path = defaultdict[Path, list[Path]](list)  # by their real path
+        files_by_name = defaultdict[str, list[Path]](list)
+        for file in files:
+            files_by_path[self.real_path(file)].append(file)
+            files_by_name[fold_case(file.name)].append(file)
+
         @cache
         def enclosing_folders(folder: Path) -> set[Path]:
             folder = Path(os.path.normpath(folder.absolute()))
             return {self.real_path(parent) for parent in (folder, *folder.parents)}
 
-        files_below = defaultdict[Path, list[Path]](list)  # by the real path of each file and folder
-        files_by_name = defaultdict[str, list[Path]](list)
-        for file in files:
-            real_file = self.real_path(file)
-            for path in (real_file, *(enclosing_folders(file.parent) | enclosing_folders(real_file.parent))):
-                files_below[path].append(file)
-            if is_image(file.name, self._classes):
-                files_by_name[fold_case(file.name)].append(file)
+        @cache
+        def files_by_folder() -> Mapping[Path, Sequence[Path]]:
+            """The `files` below each real folder. A walk would miss those in hidden or unreadable folders."""
+            below = defaultdict[Path, list[Path]](list)
+            for real_file, links in files_by_path.items():
+                for link in links:
+                    for folder in enclosing_folders(link.parent) | enclosing_folders(real_file.parent):
+                        below[folder].append(link)
+            return below
 
         @cache
         def resolve(name: str) -> RowTarget:
             paths = [*self.find(name), *self._find_relocated(name), *_best_matches(self._whole_tree, name)]
-            by_real_path = {self.real_path(path): path for path in paths or files_by_name.get(fold_case(name), [])}
-            images = {file for path in by_real_path for file in files_below.get(path, ())}
+            guesses = files_by_name.get(fold_case(name), []) if is_image(name, self._classes) else []
+            by_real_path = {self.real_path(path): path for path in paths or guesses}
+            folders = [*filter(os.path.isdir, by_real_path)]
+            images = {file for path in by_real_path for file in files_by_path.get(path, ())}
+            images.update(*(files_by_folder().get(folder, ()) for folder in folders))
             for file in chain.from_iterable(map(_list_images, by_real_path.values())):
-                images.update(files_below.get(self.real_path(file), [file]))
-            is_group = any(map(os.path.isdir, by_real_path))
+                images.update(files_by_path.get(self.real_path(file), [file]))
             problem = AMBIGUOUS_FILE_NAME if len(by_real_path) > 1 or not paths else None
-            return RowTarget([(file, 0) for file in sorted(images)], is_group, problem)
+            return RowTarget([(file, 0) for file in sorted(images)], bool(folders), problem)
 
         return [resolve(name) for name in names]
 
@@ -319,12 +329,12 @@ class FileLocator:
 
     def _find_files(self, name: str) -> Sequence[Path]:
         parent, name = os.path.split(name)
-        files, _ = self._list_folder(self._root / parent)
+        files, _ = self._list_parent(parent)
         return _best_matches(files, name)
 
     def _find_folders(self, name: str) -> Sequence[Path]:
         parent, name = os.path.split(name)
-        _, folders = self._list_folder(self._root / parent)
+        _, folders = self._list_parent(parent)
         return _best_matches(folders, name)
 
     def _list_folder(self, folder: Path) -> tuple[FilesByName, FilesByName]:
