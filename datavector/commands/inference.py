@@ -1,4 +1,4 @@
-"""The commands that use a release: `verify`, `predict`, `release export` and `results`."""
+"""The commands that use a release: `verify`, `predict`, `release export`, `release report` and `results`."""
 
 import json
 import sys
@@ -11,6 +11,7 @@ import typer
 from datavector.commands.groups import (
     ANYWHERE_PANEL,
     CaOption,
+    OutputOption,
     PrevalenceOption,
     SignerOption,
     UnsignedOption,
@@ -138,6 +139,30 @@ def release_export(
     typer.echo(notice(description))
     if not description.get("hasOodDetector"):
         typer.echo("warning: this model has no out-of-distribution detector, and so no ood_score", err=True)
+
+
+@release_app.command("report")
+def release_report(
+    release: ReleaseArgument,
+    output: OutputOption,
+    ca: CaOption = None,
+    signer: SignerOption = None,
+    unsigned: UnsignedOption = False,
+) -> None:
+    """Write a release's results for a paper: CSV tables, SVG figures, the model card and a paragraph of methods."""
+    from datavector.release.formatting import model_warning
+    from datavector.release.lineage import is_interim
+    from datavector.release.pages.export import export_report
+    from datavector.release.verify import read_verified_description
+
+    release = find_release(release)
+    if output.resolve().is_relative_to(release.resolve()):
+        raise UsageError(f"{output} is inside the release, whose files are signed", remedy="name another folder")
+    description = read_verified_description(release, resolve_trust(release, ca, signer, unsigned))
+    for name in export_report(description, output):
+        typer.echo(output / name)
+    if warning := model_warning(description.get("untrained", ()), is_interim=is_interim(description)):
+        typer.echo(f"warning: {warning}", err=True)
 
 
 @app.command(rich_help_panel=ANYWHERE_PANEL)

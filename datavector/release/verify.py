@@ -4,6 +4,7 @@
 at export.
 """
 
+import hashlib
 import html
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -35,6 +36,7 @@ from datavector.release.lineage import model_metadata, read_description
 from datavector.release.schema import ReleaseInfo
 from datavector.release.signature import Signers, Trust, is_signed_by_agent, read_signature
 from datavector.release.states import resolve_link
+from datavector.utils.paths import is_file
 
 
 @dataclass(frozen=True)
@@ -60,6 +62,15 @@ class VerificationReport:
     @property
     def ok(self) -> bool:
         return all(check.ok for check in self.checks)
+
+
+def read_verified_description(path: Path, ca: Trust | None) -> ReleaseInfo:
+    """Read `release.json`, if its bytes are those that were signed, or without `ca` those of the checksums."""
+    listed = read_checksums(path) if ca is None else read_signature(path, ca)
+    content = (path / DESCRIPTION_FILE).read_bytes() if is_file(path / DESCRIPTION_FILE) else b""
+    if hashlib.sha256(content).hexdigest() != listed.get(DESCRIPTION_FILE):
+        raise ReleaseError(f"{path / DESCRIPTION_FILE} is missing or altered", remedy="fetch the release again")
+    return read_description(path, content)
 
 
 def verify_release(path: Path, ca: Trust | None = None) -> VerificationReport:

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple, cast
 
 from datavector.evaluation.roc import wilson_estimate
-from datavector.release.formatting import ALL_HOSPITALS, format_rounded_up
+from datavector.release.formatting import ALL_HOSPITALS, REFERENCE_SET, format_rounded_up
 from datavector.release.schema import ClassResults, HospitalClassResults, HospitalMetrics, ReleaseInfo
 from datavector.utils.console import format_list
 
@@ -65,13 +65,27 @@ def _suppressed_classes(classes: Sequence[str], metrics: HospitalMetrics) -> str
     return format_list(suppressed, MAX_LISTED_CLASSES)
 
 
-def left_out_of_thresholds(hospitals: Mapping[str, HospitalMetrics], class_index: int) -> list[str]:
-    """Return the hospitals whose results contradict the model, and so did not choose a class's thresholds."""
-    return [
+def describe_rates_at_thresholds(release: ReleaseInfo, label: str) -> str:
+    """Say whose patients the rates at a class's thresholds count; "" for those of all hospitals."""
+    index = release["classes"].index(label)
+    if origin := release["evaluation"]["byClass"][index].get("pointsOf"):
+        return f"on {REFERENCE_SET}" if origin == "site" else "on earlier results"
+    contradicting = [
         name
-        for name, metrics in hospitals.items()
-        if metrics.get("contradicted")
-        and (class_index in metrics["contradicted"] or not metrics.get("leftOutByFinding"))
+        for name, metrics in release["evaluation"]["hospitals"].items()
+        if metrics.get("contradicted") and (index in metrics["contradicted"] or not metrics.get("leftOutByFinding"))
+    ]
+    return f"without {format_list(contradicting, 10)}" if contradicting else ""
+
+
+def classes_at_hospitals(classes: Sequence[str], hospitals: HospitalRows) -> list[tuple[str, ThresholdRows]]:
+    """Return the per-hospital results of each class; none if there would be more than MAX_ROWS rows."""
+    hospitals = [(name, metrics) for name, metrics in hospitals if metrics.get("byClass")]
+    if not 0 < len(hospitals) * len(classes) <= MAX_ROWS:
+        return []
+    return [
+        (label, [(name, metrics["byClass"][index]) for name, metrics in hospitals])
+        for index, label in enumerate(classes)
     ]
 
 

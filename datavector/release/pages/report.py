@@ -16,14 +16,13 @@ from typing import Any
 import numpy as np
 
 from datavector.artifacts.base_model import Input
-from datavector.evaluation.classification import Confusion, format_with_margin
+from datavector.evaluation.classification import Confusion
 from datavector.evaluation.patient_counts import RELIABILITY_GROUP_PATIENTS, UNCAPPED_PATIENTS
 from datavector.evaluation.roc import (
     MAX_CALIBRATION_ERROR,
     MIN_AUROC_PATIENTS,
     MIN_CALIBRATION_HOSPITALS,
     MIN_PATIENTS,
-    format_percent_interval,
     format_rate,
 )
 from datavector.release.formats import describe_head
@@ -45,14 +44,16 @@ from datavector.release.lineage import (
 from datavector.release.pages.hospital_results import (
     ClassRows,
     at_thresholds,
+    classes_at_hospitals,
+    describe_rates_at_thresholds,
     find_false_positive_outlier,
-    left_out_of_thresholds,
     patient_flows,
 )
 from datavector.release.pages.leading_auroc import AurocKind, leading_auroc, unranked_pairs
 from datavector.release.pages.population import counted_noun, double_counting_warning, person_noun, separation_warning
 from datavector.release.pages.prediction_outcomes import outcomes, sensitivity, served_decisions
 from datavector.release.pages.report_summary import headline
+from datavector.release.pages.results_table import Percentages, ReleaseResults, class_at_hospital, name_subgroup
 from datavector.release.pages.roc_plots import plots
 from datavector.release.schema import (
     ClassResults,
@@ -136,16 +137,17 @@ def report_page(release: ReleaseInfo) -> str:
         class_rows=class_rows,
         without_thresholds=[label for label, results in by_class if not results["points"] or results.get("pointsOf")],
         contradicting=[name for name, metrics in evaluated.items() if metrics.get("contradicted")],
-        left_out_of={label: left_out_of_thresholds(evaluated, index) for index, label in enumerate(classes)},
-        points_of={"site": ", on the aggregator's reference set", "earlier": ", on earlier results"},
+        describe_rates=partial(describe_rates_at_thresholds, release),
+        classes_at_hospitals=classes_at_hospitals(classes, list(evaluated.items())),
         at_hospitals=at_hospitals,
         outlier=find_false_positive_outlier(class_rows, at_hospitals),
         curves=plots(classes, evaluation.get("scores", []), {outcome.label for outcome in listed_outcomes}),
         dominant_hospital=_dominant_hospital(evaluation),
-        aurocs={label: leading_auroc(results) for label, results in by_class},
-        pooled_aurocs={label: results["auroc"] for label, results in by_class},
         unranked=_unranked_partners(release),
-        leading_auroc=leading_auroc,
+        figures=ReleaseResults(release),
+        percentages=Percentages.of,
+        class_at_hospital=class_at_hospital,
+        name_subgroup=name_subgroup,
         auroc_title=AurocKind.of(release).value,
         has_auroc_within=AurocKind.of(release) is AurocKind.WITHIN,
         threshold_names={name for _, results in class_rows for name in results["points"]},
@@ -158,13 +160,11 @@ def report_page(release: ReleaseInfo) -> str:
         min_patients=MIN_PATIENTS,
         min_auroc_patients=MIN_AUROC_PATIENTS,
         max_hospitals=MAX_HOSPITALS,
-        in_percent=format_with_margin,
-        percent_interval=format_percent_interval,
         format_rate=format_rate,
         uncalibrated=_uncalibrated_reason,
         calibrated=MAX_CALIBRATION_ERROR,
         head=describe_head(release["head"]),
-        predictions=_confusion_and_reliability(classes, evaluation),
+        predictions=confusion_and_reliability(classes, evaluation),
         outcomes=listed_outcomes if present else [],
         absent=len(all_outcomes) - len(present),
         has_ood_counts=any(outcome.ood is not None for outcome in all_outcomes),
@@ -269,7 +269,7 @@ def _predictive_values(sensitivity: float, specificity: float, prevalence: float
     )
 
 
-def _confusion_and_reliability(classes: Sequence[str], evaluation: Evaluation) -> dict[str, Any]:
+def confusion_and_reliability(classes: Sequence[str], evaluation: Evaluation) -> dict[str, Any]:
     """Return the template data of the confusion matrix and the reliability diagram; empty without results."""
     confusion = np.array(evaluation["confusion"], dtype=np.int64)
     bins = np.array(evaluation["bins"])

@@ -14,8 +14,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from datavector.artifacts.base_model import Input
-from datavector.evaluation.classification import format_with_margin
-from datavector.evaluation.roc import format_percent_interval
+from datavector.evaluation.bootstrap import AUROC, BALANCED_ACCURACY
 from datavector.release.formats import describe_head
 from datavector.release.formatting import dataset_metrics, format_rounded_up, unit
 from datavector.release.lineage import (
@@ -25,9 +24,10 @@ from datavector.release.lineage import (
     training_hospitals,
 )
 from datavector.release.pages.hospital_results import patient_flows
-from datavector.release.pages.leading_auroc import AurocKind, leading_auroc, unranked_pairs
+from datavector.release.pages.leading_auroc import AurocKind, unranked_pairs
 from datavector.release.pages.population import counted_noun, person_noun, separation_warning
 from datavector.release.pages.report_summary import OVERLAP_NOT_CHECKED, headline
+from datavector.release.pages.results_table import Percentages, ReleaseResults, name_subgroup
 from datavector.release.schema import Evaluation, ReleaseInfo
 from datavector.utils.console import format_count, format_list
 
@@ -57,6 +57,7 @@ def _items(release: ReleaseInfo) -> Iterator[tuple[str, str, str]]:
     label_noun = "finding" if release.get("multilabel") else "class"
     sample_unit = unit(release)
     noun = counted_noun(release)
+    figures = ReleaseResults(release)
     yield (
         "1",
         "Title",
@@ -97,13 +98,12 @@ def _items(release: ReleaseInfo) -> Iterator[tuple[str, str, str]]:
     yield "11", "Missing data", _format_missing_data(release)
     evaluated = evaluation["hospitals"]
     yield "12a", "Partition", _format_partition(release)
-    parameters = ", ".join(f"{key} = {value}" for key, value in release["method"]["parameters"].items())
-    method = f"{release['method']['name']} ({parameters or 'defaults'})"
-    yield "12c", "Model", f"{base['architecture']}, merged by {method}; its head is {describe_head(release['head'])}"
+    head = describe_head(release["head"])
+    yield "12c", "Model", f"{base['architecture']}, merged by {describe_merge(release)}; its head is {head}"
     if recipe := base.get("training"):
         retrainings = format_count(max(entry.get("generation", 0) for entry in release["inputs"]), "retraining")
         yield "12c", "Training", f"One training, and {retrainings} from a merged model. Each: {recipe}"
-        yield "12c", "Training at each hospital", _format_trainings(release)
+        yield "12c", "Training at each hospital", describe_trainings(release)
     current_method = "AUROC at a new hospital: Student's prediction interval on the logit scale"
     older_method = "Random effects on the logit scale, with a prediction interval"
     # Releases that used the older method are recognised by lacking the key "rest".
@@ -142,13 +142,12 @@ def _items(release: ReleaseInfo) -> Iterator[tuple[str, str, str]]:
     yield "20a", "Participant flow", _format_flows(release)
     yield "20a, 21", "Patients", _patients(release)
     yield "22", "Model specification", "1/model.onnx in the release's folder"
-    yield "23a", f"Performance by {label_noun}", _by_class(release)
+    yield "23a", f"Performance by {label_noun}", _by_class(release, figures)
     if groups := evaluation.get("groups"):
-        subgroups = [
-            f"{entry['value']} ({entry['trait']}) {format_percent_interval(leading_auroc(entry))}" for entry in groups
-        ]
+        names = map(name_subgroup, groups)
+        subgroups = [f"{name} {Percentages.of(figures.leading_auroc(subgroup=name))}" for name in names]
         yield "23a", "AUROC by subgroup", f"Mean {AurocKind.of(release).value}: {format_list(subgroups, MAX_LISTED)}"
-    yield "23b", "Performance by hospital", _by_dataset(evaluation)
+    yield "23b", "Performance by hospital", _by_dataset(evaluation, figures)
     yield "25", "Summary", ". ".join(headline(release)[1:]).replace("\n", " ")
     with_detector = "The model refuses many of them, but not all"
     without_detector = "The model does not detect them"
@@ -213,7 +212,12 @@ def _format_field(release: ReleaseInfo, field: str) -> str:
     return format_list([f"{name}: {value}" for name, value in values.items()], MAX_LISTED) or MISSING
 
 
-def _format_trainings(release: ReleaseInfo) -> str:
+def describe_merge(release: ReleaseInfo) -> str:
+    parameters = ", ".join(f"{key} = {value}" for key, value in release["method"]["parameters"].items())
+    return f"{release['method']['name']} ({parameters or 'defaults'})"
+
+
+def describe_trainings(release: ReleaseInfo) -> str:
     """List what the hospitals announced with their vectors. Equal trainings of a hospital are listed once."""
     entries = [
         f"{entry['hospital']} ({format_count(training['epochs'], 'epoch')}, {format_count(training['steps'], 'step')}, "
@@ -242,21 +246,20 @@ def _patients(release: ReleaseInfo) -> str:
     return format_list(entries, MAX_LISTED) or "none yet"
 
 
-def _by_class(release: ReleaseInfo) -> str:
+def _by_class(release: ReleaseInfo, figures: ReleaseResults) -> str:
     noun = person_noun(release)
     title = AurocKind.of(release).value
     unranked = {label for pair in unranked_pairs(release) for label in pair}
     entries = []
     for label, results in results_by_class(release).items():
-        pooled = f", pooled {format_percent_interval(results['auroc'])}" if label in unranked else ""
+        pooled = f", pooled {figures.percent(AUROC, label=label)}" if label in unranked else ""
         patients = format_count(results["patients"], noun)
-        entries.append(f"{label}: {title} {format_percent_interval(leading_auroc(results))}{pooled}, {patients}")
+        entries.append(f"{label}: {title} {Percentages.of(figures.leading_auroc(label=label))}{pooled}, {patients}")
     return format_list(entries, MAX_LISTED) or "none yet"
 
 
-def _by_dataset(evaluation: Evaluation) -> str:
+def _by_dataset(evaluation: Evaluation, figures: ReleaseResults) -> str:
     entries = [
-        f"{name}: {format_with_margin(metrics['balancedAccuracy'], metrics['balancedMargin'])}"
-        for name, metrics in dataset_metrics(evaluation)
+        f"{name}: {figures.percent(BALANCED_ACCURACY, hospital=name)}" for name, _ in dataset_metrics(evaluation)
     ]
     return f"Balanced accuracy. {format_list(entries, MAX_LISTED)}" if entries else "none yet"

@@ -471,7 +471,7 @@ def test_report_flags_hospital_with_excess_false_positives(clinics, evaluated):
         in text
     )
     assert re.search(
-        rf"melanoma sensitivity95 .* rosendahl about (\d+) of \1 about {false_positives} of {negatives}: \d+ %", text
+        rf"rosendahl 100 % .*? about (\d+) of \1 .*? about {negatives - false_positives} of {negatives} ", text
     )
     assert "Hospitals differ." not in text_of(report_page(evaluated)), "2 of 10 instead of 2 of 20 may be chance"
 
