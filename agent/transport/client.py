@@ -52,6 +52,7 @@ from datavector.wire.v1.exchange_pb2 import (
     WithdrawReply,
     WithdrawRequest,
 )
+from datavector.wire.withdrawals import MAX_VECTORS_PER_WITHDRAWAL
 
 logger = logging.getLogger(__name__)
 
@@ -415,7 +416,8 @@ class Client(Connection):
 
 
 def _to_messages(vectors: Iterable[tuple[str, str]]) -> list[SentVector]:
-    return [SentVector(base_digest=base, sha256=sha256) for base, sha256 in vectors]
+    newest = [*vectors][-MAX_VECTORS_PER_WITHDRAWAL:]
+    return [SentVector(base_digest=base, sha256=sha256) for base, sha256 in newest]
 
 
 def is_up_to_date(path: Path, info: FileInfo) -> bool:

@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 
-from aggregator.receiver.resource_view import MAX_VECTORS_PER_WITHDRAWAL, ResourceView
+from aggregator.receiver.resource_view import ResourceView
 from aggregator.resources.common import utc_now
 from aggregator.store.files import Store
 from aggregator.store.hospital_withdrawals import read_withdrawals
@@ -22,6 +22,7 @@ from datavector.errors import DiskFull, ProtocolError, QuotaExceeded
 from datavector.utils.log import LogFields
 from datavector.utils.paths import glob
 from datavector.wire.v1.exchange_pb2 import Account, Erasure, FileInfo, SentResults, SentVector
+from datavector.wire.withdrawals import MAX_VECTORS_PER_WITHDRAWAL
 
 logger = logging.getLogger(__name__)
 

@@ -22,10 +22,10 @@ from aggregator.store.inbox import VIEW_FILE, Inbox, View, Withdrawal, effective
 from datavector.artifacts.vector import vector_name
 from datavector.errors import UsageError
 from datavector.wire.v1.exchange_pb2 import SentVector, WithdrawRequest
+from datavector.wire.withdrawals import MAX_VECTORS_PER_WITHDRAWAL
 
 logger = logging.getLogger(__name__)
 
-MAX_VECTORS_PER_WITHDRAWAL = 10_000
 MAX_WITHDRAWN_PER_REPLY = 1_000
 MAX_UNVERIFIED_WITHDRAWALS = 200  # per hospital, of vectors that the aggregator never received
 

@@ -11,7 +11,7 @@ from datavector.errors import MessageTooLarge, ProtocolError
 from datavector.wire.v1.exchange_pb2 import UploadRequest
 
 CHUNK_BYTES = 1 << 20
-MAX_MESSAGE_BYTES = 4 << 20  # gRPC's default; it takes a withdrawal of 29,000 vectors
+MAX_MESSAGE_BYTES = 4 << 20  # gRPC's default; the largest messages are evaluation reports and withdrawals
 
 # The field tag and length that precede the payload of every full-size chunk.
 _CHUNK_PREFIX = UploadRequest(chunk=bytes(CHUNK_BYTES)).SerializeToString()[:-CHUNK_BYTES]

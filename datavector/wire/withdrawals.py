@@ -19,6 +19,7 @@ from datavector.utils.clock import utc_now
 from datavector.wire.v1.exchange_pb2 import Account, WithdrawalName, WithdrawRequest
 
 EARLIER = "earlier"  # the name of a hospital's withdrawals from before 0.24.0, which had none
+MAX_VECTORS_PER_WITHDRAWAL = 10_000  # a request lists the newest ones, so that it always fits into a message
 _NAME_PATTERN = re.compile(r"[a-z0-9-]{1,40}")
 
 

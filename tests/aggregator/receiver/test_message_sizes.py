@@ -34,6 +34,14 @@ def test_replies_list_only_the_last_withdrawn_vectors(receiver, patient_client, 
         assert [vector.sha256 for vector in vectors] == digests[5:]
 
 
+def test_hospital_with_a_very_long_ledger_can_withdraw(receiver, patient_client, small_base, monkeypatch):
+    vectors = [(small_base.digest, f"{number:064x}") for number in range(MAX_MESSAGE_BYTES // 100)]
+    monkeypatch.setattr(patient_client.ledger, "vectors", lambda **_: vectors)
+    monkeypatch.setattr("aggregator.receiver.resource_view.MAX_UNVERIFIED_WITHDRAWALS", 1)
+    patient_client.withdraw()
+    assert receiver.records.blocking_withdrawal("north", vectors[-1][1])
+
+
 def test_request_that_is_too_large_is_not_retried(patient_client):
     with pytest.raises(MessageTooLarge):
         patient_client.poll("x" * MAX_MESSAGE_BYTES)
