@@ -176,6 +176,12 @@ def _describe_evaluation(report: EvaluationReport, base: BaseModelFolder) -> Ite
         if report.touched:
             yield "The aggregator was told that the evaluated images may have influenced training."
         yield from _describe_results(report.validation, base)
+    if report.HasField("baseline"):
+        baseline = report.baseline
+        yield (
+            f"This hospital's own model has a mean AUROC of {baseline.auroc}% on the same patients. The release's "
+            f"differs by {baseline.difference:+} points (95% interval {baseline.low:+} to {baseline.high:+})."
+        )
     for group in report.groups:
         yield from _format_histograms(group.scores, base, f"Those of them whose {group.trait} is {group.value}")
 

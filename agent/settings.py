@@ -241,6 +241,10 @@ class PrivacySettings(Section):
         description="Classes with fewer patients are suppressed in announcements, evaluation results and subgroups, "
         "and are not trained on.",
     )
+    send_baseline: bool = Field(
+        default=True,
+        description="With evaluation results, send the own model's mean AUROC, and its difference from the release's.",
+    )
 
 
 class AgentSettings(Section):

@@ -4,6 +4,7 @@ The difference between the two evaluation reports would reveal that patient's da
 sent so far as *closed*, which means that the agent declines to compute them again.
 """
 
+from itertools import dropwhile
 from typing import Literal
 
 import pydantic
@@ -92,6 +93,20 @@ class Answers:
         entries = self._state.ledger.entries()[: self._read().closed_entries]
         reports = (entry for entry in entries if (entry.what, entry.version) == (EntryKind.EVALUATION, version))
         return any("validation" in (entry.payload or ()) for entry in reports)
+
+    def is_own_model_closed(self, vector: str) -> bool:
+        """Whether the own model must not be reported, as it was before the last exclusion.
+
+        It stays the same from one version to the next, so its two figures would differ by the excluded patient alone.
+
+        Args:
+            vector: the SHA-256 of its vector. The ledger dates the model by it, so one that is not in there is closed.
+        """
+        entries = self._state.ledger.entries()
+        since = [*dropwhile(lambda entry: (entry.what, entry.sha256) != (EntryKind.VECTOR, vector), entries)]
+        reports = (entry for entry in since if entry.what == EntryKind.EVALUATION)
+        compared = {entry.version for entry in reports if "baseline" in (entry.payload or ())}
+        return not since or any(map(self.is_version_closed, compared))
 
     def _read(self) -> _Record:
         try:

@@ -8,7 +8,7 @@ import hashlib
 import logging
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 
@@ -22,6 +22,7 @@ from agent.evaluation.baselines import run_baselines
 from agent.evaluation.comparison_tables import write_tables
 from agent.evaluation.distance import EvaluationDeclined, require_near_base
 from agent.evaluation.model_comparison import Comparison
+from agent.evaluation.own_baseline import ReportedSamples, compare_with_own_model
 from agent.identity import Identity
 from agent.releases.judgements import judge
 from agent.settings import PrivacySettings
@@ -75,6 +76,7 @@ class ReleaseEvaluator:
         max_per_day: the maximum number of evaluations in 24 hours.
         state: the agent's state folder, which holds the ledger, and gets the local HTML report.
         own_model: the file of its weights; None if the hospital has not trained this base model.
+        own_vector: the SHA-256 of the vector from the same training.
         max_merges: the most merges whose noise the limit on the distance allows for, whatever the aggregator says.
         announced: the number of training images per class, as uploaded with the vector; 0 for a suppressed class.
         load_images: returns the decoded images of a split.
@@ -91,6 +93,7 @@ class ReleaseEvaluator:
     state: StateFolder
     base: BaseModelFolder
     own_model: Path | None
+    own_vector: str
     max_merges: int
     announced: Sequence[int]
     load_images: Callable[[str], DecodedImages]
@@ -168,11 +171,13 @@ class ReleaseEvaluator:
             block=ood_detector.block if ood_detector else 0,
         )
         is_ood = self._detect_ood(outputs, images, ood_detector) if ood_detector else None
-        if evaluation := self._evaluate(images, outputs.logits.numpy(), is_ood):
-            write_evaluation(report, evaluation)
         baselines = run_baselines(
             self.base, self.own_model, images.images, images.case_sizes, self.state.baselines, self.device
         )
+        may_compare = self.settings.send_baseline and not Answers(self.state).is_own_model_closed(self.own_vector)
+        own_logits = baselines.get(OWN_MODEL) if may_compare else None
+        if evaluation := self._evaluate(images, outputs.logits.numpy(), own_logits, is_ood):
+            write_evaluation(report, evaluation)
         self._write_local_report(poll, images, outputs, baselines, is_ood, partial(self._compute_heatmap, network))
         return report
 
@@ -247,11 +252,12 @@ class ReleaseEvaluator:
         return flag_ood_cases(is_far, image_logits, images.case_sizes, is_multilabel=self.base.classes.is_multilabel)
 
     def _evaluate(
-        self, images: DecodedImages, logits: FloatArray, is_ood: NDArray[np.bool_] | None
+        self, images: DecodedImages, logits: FloatArray, own_logits: FloatArray | None, is_ood: NDArray[np.bool_] | None
     ) -> PatientEvaluation | None:
         """Compute the patient-level evaluation results; None if every class is too small to report.
 
         Args:
+            own_logits: the own model's, if it may be reported.
             is_ood: per image or case, whether the release abstains; None if it has no OOD detector.
         """
         labels = images.labels.numpy()
@@ -270,7 +276,7 @@ class ReleaseEvaluator:
         evaluated_labels = keep_classes(non_abstained_labels, is_reportable | (results.rare_classes is not None))
         # Abstentions are reported too, but not those of suppressed classes.
         reported_labels = np.where(evaluated_labels == UNKNOWN, keep_classes(labels, is_reportable), evaluated_labels)
-        return PatientEvaluation(
+        evaluation = PatientEvaluation(
             results,
             reported,
             self.about,
@@ -279,6 +285,10 @@ class ReleaseEvaluator:
             people=count_patients(evaluated_labels, patients),
             patient_ids=PatientIds.from_ids(record.patient_id for record in self.records),
         )
+        if own_logits is None:
+            return evaluation
+        samples = ReportedSamples(self.base.classes, evaluated_labels, patients, shared=is_reportable, noise=noise)
+        return replace(evaluation, baseline=compare_with_own_model(evaluation, samples, logits, own_logits))
 
     @property
     def _is_test_set_independent(self) -> bool:

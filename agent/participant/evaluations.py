@@ -70,6 +70,7 @@ def create_evaluator(agent: Agent, inputs: TrainingInputs, vector_info: VectorIn
         state=agent.state,
         base=inputs.base,
         own_model=agent.state.find_own_model(inputs.base, vector_info),
+        own_vector=vector_info.sha256,
         max_merges=1 + max(settings.training.max_generation, DEFAULT_MAX_GENERATION),
         announced=announced_counts(vector_info, inputs.base.classes),
         load_images=lambda split: load_images(agent, inputs, (split,))[0],

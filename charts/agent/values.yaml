@@ -167,6 +167,8 @@ privacy:
   # Classes with fewer patients are suppressed in announcements, evaluation results and subgroups, and are not trained
   # on.
   minClassSize: 5
+  # With evaluation results, send the own model's mean AUROC, and its difference from the release's.
+  sendBaseline: true
 
 # GPUs of the Pod. training.processes and training.batchSize determine how many of them train.
 gpu:

@@ -26,6 +26,7 @@ MAX_SUBGROUPS = 16  # subgroups that a hospital may report
 # large one to its own size.
 UNCAPPED_PATIENTS = 200
 MIN_CLASS_PATIENTS = 5  # fewest patients of a reported class: a sum over one patient reveals that patient's features
+MIN_BASELINE_PATIENTS = 30  # fewest patients on whom a hospital reports its own model
 RELIABILITY_GROUP_PATIENTS = 20  # in an uploaded reliability diagram, at least this many share one confidence
 
 Subgroup = tuple[str, str]
@@ -112,6 +113,21 @@ class PatientFlow(NamedTuple):
     left_out: int
 
 
+class Baseline(NamedTuple):
+    """A hospital's own model against the evaluated one, on the same patients, in whole percentage points.
+
+    Attributes:
+        auroc: the own model's mean AUROC.
+        difference: the evaluated model's minus that.
+        low, high: the 95% interval of this paired difference, rounded outwards.
+    """
+
+    auroc: int
+    difference: int
+    low: int
+    high: int
+
+
 @dataclass(frozen=True, eq=False)
 class PatientEvaluation:
     """One hospital's evaluation of a model.
@@ -133,6 +149,12 @@ class PatientEvaluation:
     flow: PatientFlow | None = None
     patient_ids: PatientIds = PatientIds.UNKNOWN
     people: int | None = None
+    baseline: Baseline | None = None
+
+    @property
+    def allows_baseline(self) -> bool:
+        """Whether the results are of enough patients, on whom the hospital has never trained."""
+        return self.untouched and (self.people or 0) >= MIN_BASELINE_PATIENTS
 
 
 @dataclass(frozen=True, eq=False)
@@ -187,6 +209,13 @@ class PatientIndex:
         np.add.at(sums, self.entry_indices, values[self.images])
         return sums / np.bincount(self.entry_indices, minlength=len(self.labels))[:, None]
 
+    def add_noise(
+        self, scores: NDArray[np.float64], noise: ScoreNoise, is_reportable: NDArray[np.bool_], softmax_size: int
+    ) -> NDArray[np.float64]:
+        """Add noise to the entries' scores, class by class. The suppressed classes form one group."""
+        groups = np.where(is_reportable[self.labels], self.labels, len(is_reportable))
+        return noise.for_patients(self.images, self.entry_indices).apply(scores, groups, softmax_size)
+
 
 def softmax(logits: ArrayLike, softmax_size: int) -> NDArray[np.float64]:
     """Apply softmax to each group of `softmax_size` consecutive columns of logits, shape (images, classes)."""
@@ -223,11 +252,8 @@ def evaluate_logits(
     index = full_index if is_ood is None else PatientIndex.from_labels(mask_ood_labels(labels, is_ood), patients)
     probabilities = index.mean(softmax(logits, softmax_size))
     is_reported = is_reportable[index.labels]
-    scores = probabilities
+    scores = index.add_noise(probabilities, noise, is_reportable, softmax_size) if noise else probabilities
     reliability_group = RELIABILITY_GROUP_PATIENTS if noise else 1
-    if noise:  # the suppressed classes form one group
-        noise = noise.for_patients(index.images, index.entry_indices)
-        scores = noise.apply(probabilities, np.where(is_reported, index.labels, len(is_reportable)), softmax_size)
     truth = index.labels[is_reported]
     reported_probabilities = probabilities[is_reported]
     group_classes = competing_classes(truth, softmax_size)

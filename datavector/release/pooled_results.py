@@ -179,6 +179,7 @@ def _hospital_metrics(
         "patients": flow,
         "countsPeople": evaluation.people is not None,
         "byClass": by_class,
+        "baseline": evaluation.baseline._asdict() if evaluation.baseline else None,
         "about": dict(evaluation.about),
         "contradicted": [*find_contradicted_classes(results)],
         "leftOutByFinding": results.is_multilabel,

@@ -127,6 +127,7 @@ class HospitalMetrics(Metrics):
     byClass: list[HospitalClassResults]
     contradicted: NotRequired[list[int]]  # classes that are clearly worse than chance; it then chooses no thresholds
     leftOutByFinding: NotRequired[bool]  # it still chooses those of the findings that are not `contradicted`
+    baseline: NotRequired[dict[str, int] | None]  # its own model: the fields of `patient_counts.Baseline`
     about: dict[str, str]  # the hospital's description of its images; see `datavector.release.card_fields`
 
 

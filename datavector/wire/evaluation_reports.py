@@ -26,6 +26,7 @@ from datavector.evaluation import roc
 from datavector.evaluation.classification import CONFIDENCE_BINS
 from datavector.evaluation.patient_counts import (
     MAX_SUBGROUPS,
+    Baseline,
     EvaluationResults,
     PatientEvaluation,
     PatientFlow,
@@ -79,6 +80,8 @@ def write_evaluation(report: EvaluationReport, evaluation: PatientEvaluation) ->
         )
     for (trait, value), scores in evaluation.subgroups.items():
         report.groups.add(trait=trait, value=value, scores=_flatten_scores(scores))
+    if evaluation.baseline:
+        report.baseline.MergeFrom(exchange_pb2.Baseline(**evaluation.baseline._asdict()))
     report.about.update(evaluation.about)
     report.touched = not evaluation.untouched
     report.patient_ids = _PATIENT_ID_CODES[evaluation.patient_ids]
@@ -118,8 +121,13 @@ def parse_evaluation(report: EvaluationReport, classes: Classes) -> PatientEvalu
     if report.HasField("patients"):
         flow = PatientFlow(report.patients.taught, report.patients.held_out, report.patients.left_out)
         _require_consistent(max(flow) <= MAX_IMAGES and flow.left_out + report.patients.evaluated <= flow.held_out)
+    baseline = None
+    if report.HasField("baseline"):
+        baseline = Baseline(*(getattr(report.baseline, name) for name in Baseline._fields))
+        _require_consistent(baseline.auroc <= 100)
+        _require_consistent(-100 <= baseline.low <= baseline.difference <= baseline.high <= 100)
     # Results without score histograms count images, not held-out patients, so they always count as touched.
-    return PatientEvaluation(
+    evaluation = PatientEvaluation(
         results,
         subgroups,
         dataset_description,
@@ -127,7 +135,10 @@ def parse_evaluation(report: EvaluationReport, classes: Classes) -> PatientEvalu
         flow=flow,
         patient_ids=parse_patient_ids(report),
         people=report.patients.evaluated if report.patients.HasField("evaluated") else None,
+        baseline=baseline,
     )
+    _require_consistent(baseline is None or evaluation.allows_baseline)
+    return evaluation
 
 
 def _flatten_scores(scores: ScoreHistograms | None) -> list[int]:

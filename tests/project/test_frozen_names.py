@@ -39,6 +39,7 @@ STORED_FIELDS = {
         "patch_dropout augmentation noise trains_on_validation"
     ),
     patient_counts.RareClassCounts: "answers bins scores",
+    patient_counts.Baseline: "auroc difference low high",
     patient_counts.PatientFlow: "training held_out left_out",  # stored in this order
     roc.Calibration: "intercept slope gap",
     result_objects.Result: "report page",

@@ -13,7 +13,13 @@ from datavector.release.lineage import results_by_class, training_hospitals
 from datavector.release.pages.hospital_results import describe_rates_at_thresholds, patient_flows
 from datavector.release.pages.population import counted_noun, person_noun
 from datavector.release.pages.prediction_outcomes import outcomes
-from datavector.release.pages.results_table import Percentages, ReleaseResults, class_at_hospital, name_subgroup
+from datavector.release.pages.results_table import (
+    Percentages,
+    ReleaseResults,
+    baselines,
+    class_at_hospital,
+    name_subgroup,
+)
 from datavector.release.schema import HospitalClassResults, ReleaseInfo
 
 type Rows = Iterator[Sequence[object]]  # the first is the header
@@ -26,6 +32,7 @@ def csv_tables(release: ReleaseInfo) -> dict[str, Rows]:
     results = ReleaseResults(release)
     return {
         "flow.csv": _flow(release),
+        "baseline.csv": _baseline(release, results),
         "classes.csv": _classes(release, results),
         "thresholds.csv": _thresholds(release, results),
         "hospitals.csv": _hospitals(release, results),
@@ -39,6 +46,13 @@ def _flow(release: ReleaseInfo) -> Rows:
     for name, counts, _ in patient_flows(release):
         numbers = map(counts.get, ("total", "training", "heldOut", "leftOut", "refused", "counted"))
         yield *_identify(release, name), person_noun(release, name), *numbers
+
+
+def _baseline(release: ReleaseInfo, results: ReleaseResults) -> Rows:
+    yield "hospital", "role", "unit", "evaluated", "own_auroc", *_columns("merged_auroc", "difference")
+    for name, patients, own, merged, difference in baselines(release, results):
+        figures = Percentages.of(own).value, *Percentages.of(merged), *map(int, Percentages.of(difference))
+        yield *_identify(release, name), person_noun(release, name), patients, *figures
 
 
 def _classes(release: ReleaseInfo, results: ReleaseResults) -> Rows:

@@ -16,6 +16,7 @@ from datavector.release.pages.csv_tables import csv_tables
 from datavector.release.pages.methods import describe_methods
 from datavector.release.pages.model_card import model_card
 from datavector.release.pages.report import confusion_and_reliability, report_page
+from datavector.release.pages.results_table import ReleaseResults, baselines
 from datavector.release.pages.roc_plots import plots
 from datavector.release.schema import ReleaseInfo
 from datavector.templates import render
@@ -59,6 +60,8 @@ def _figures(release: ReleaseInfo) -> dict[str, str]:
     """Render the report's figures as SVG documents, by file name."""
     classes = release["classes"]
     figures = {}
+    if rows := baselines(release, ReleaseResults(release)):
+        figures["baseline.svg"] = _draw("forest", rows)
     for label, curves in plots(classes, release["evaluation"].get("scores", []), classes).items():
         stem = "-".join([str(classes.index(label) + 1), *re.findall(r"\w+", label[:40])])
         figures[f"roc-{stem}.svg"] = _draw("curves", [curves.roc], f"ROC curve of {label}")

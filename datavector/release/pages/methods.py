@@ -13,6 +13,7 @@ from datavector.release.formatting import model_warning, unit
 from datavector.release.lineage import is_interim, pretrained_origin, results_by_class, training_hospitals
 from datavector.release.pages.leading_auroc import AurocKind
 from datavector.release.pages.population import counted_noun, describe_evaluated, separation_warning
+from datavector.release.pages.results_table import ReleaseResults, baselines, without_baseline
 from datavector.release.pages.tripod_checklist import describe_merge, describe_trainings
 from datavector.release.schema import ReleaseInfo
 from datavector.templates import render
@@ -27,6 +28,7 @@ def describe_methods(release: ReleaseInfo) -> str:
     evaluated = release["evaluation"]["hospitals"]
     contributors = training_hospitals(release["inputs"])
     by_class = results_by_class(release)
+    compared = baselines(release, ReleaseResults(release))
     text = render(
         Path(__file__).with_name("methods.md"),
         release=release,
@@ -45,6 +47,8 @@ def describe_methods(release: ReleaseInfo) -> str:
         population=f"{describe_evaluated(release)} {separation_warning(release)}" if evaluated else "",
         external=[name for name, metrics in evaluated.items() if metrics["external"]],
         unevaluated=[entry["hospital"] for entry in contributors if entry["hospital"] not in evaluated],
+        compared=compared,
+        without_baseline=without_baseline(release, compared),
         has_auroc_within=AurocKind.of(release) is AurocKind.WITHIN,
         has_thresholds=any(results["points"] for results in by_class.values()),
         by_reference_set=[label for label, results in by_class.items() if results.get("pointsOf") == "site"],

@@ -17,7 +17,7 @@ import numpy as np
 
 from datavector.artifacts.base_model import Input
 from datavector.evaluation.classification import Confusion
-from datavector.evaluation.patient_counts import RELIABILITY_GROUP_PATIENTS, UNCAPPED_PATIENTS
+from datavector.evaluation.patient_counts import MIN_BASELINE_PATIENTS, RELIABILITY_GROUP_PATIENTS, UNCAPPED_PATIENTS
 from datavector.evaluation.roc import (
     MAX_CALIBRATION_ERROR,
     MIN_AUROC_PATIENTS,
@@ -53,7 +53,14 @@ from datavector.release.pages.leading_auroc import AurocKind, leading_auroc, unr
 from datavector.release.pages.population import counted_noun, double_counting_warning, person_noun, separation_warning
 from datavector.release.pages.prediction_outcomes import outcomes, sensitivity, served_decisions
 from datavector.release.pages.report_summary import headline
-from datavector.release.pages.results_table import Percentages, ReleaseResults, class_at_hospital, name_subgroup
+from datavector.release.pages.results_table import (
+    Percentages,
+    ReleaseResults,
+    baselines,
+    class_at_hospital,
+    name_subgroup,
+    without_baseline,
+)
 from datavector.release.pages.roc_plots import plots
 from datavector.release.schema import (
     ClassResults,
@@ -103,6 +110,8 @@ def report_page(release: ReleaseInfo) -> str:
     critical = critical_class(release)
     listed_outcomes = sorted(listed_outcomes, key=lambda outcome: outcome.label != critical)
     decisions = served_decisions(release)
+    figures = ReleaseResults(release)
+    compared = baselines(release, figures)
     return render(
         Path(__file__).with_name("report.html"),
         release=release,
@@ -144,7 +153,10 @@ def report_page(release: ReleaseInfo) -> str:
         curves=plots(classes, evaluation.get("scores", []), {outcome.label for outcome in listed_outcomes}),
         dominant_hospital=_dominant_hospital(evaluation),
         unranked=_unranked_partners(release),
-        figures=ReleaseResults(release),
+        figures=figures,
+        baselines=compared,
+        without_baseline=without_baseline(release, compared),
+        min_baseline_patients=MIN_BASELINE_PATIENTS,
         percentages=Percentages.of,
         class_at_hospital=class_at_hospital,
         name_subgroup=name_subgroup,

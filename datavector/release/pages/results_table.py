@@ -38,6 +38,10 @@ class Percentages(NamedTuple):
         limits = ("" if math.isnan(limit) else f"{100 * limit:.0f}" for limit in (figure.low, figure.high))
         return cls(f"{100 * figure.value:.{decimals}f}", *limits)
 
+    @property
+    def as_difference(self) -> str:
+        return "{:+} points ({:+} to {:+})".format(*map(int, self))
+
     def __str__(self) -> str:
         return f"{self.value} % ({self.low} to {self.high})" if self.value else "too few patients"
 
@@ -68,6 +72,33 @@ class ReleaseResults(Results):
         return self.find(self._pooled_metric if hospital == ALL_HOSPITALS else AUROC, hospital=hospital, **where)
 
 
+class BaselineRow(NamedTuple):
+    """A hospital's own model against the merged one. `difference` is the merged model's AUROC minus `own`."""
+
+    hospital: str
+    patients: int
+    own: Figure
+    merged: Figure
+    difference: Figure
+
+
+def baselines(release: ReleaseInfo, results: ReleaseResults) -> list[BaselineRow]:
+    """Return the comparison of each hospital that has sent one."""
+    return [
+        BaselineRow(name, flow["counted"], own, merged, difference)
+        for name, metrics in release["evaluation"].get("hospitals", {}).items()
+        if (flow := metrics.get("patients"))
+        and (own := results.get(OWN, AUROC, hospital=name))
+        and (merged := results.find(AUROC, hospital=name))
+        and (difference := results.find(AUROC, hospital=name, minus=OWN))
+    ]
+
+
+def without_baseline(release: ReleaseInfo, rows: Sequence[BaselineRow]) -> list[str]:
+    """Return the contributors that are missing from the comparison."""
+    return sorted({entry["hospital"] for entry in release["inputs"]} - {row.hospital for row in rows})
+
+
 def class_at_hospital(results: HospitalClassResults) -> Results:
     """Return the rates of one class at one hospital. There can be too many for `ReleaseResults` to compute them all."""
     positives, negatives = results["patients"] or 0, results["others"]
@@ -85,6 +116,11 @@ def name_subgroup(group: SubgroupResults) -> str:
 def _figures(release: ReleaseInfo) -> Iterator[Figure]:
     for name, metrics in dataset_metrics(release["evaluation"]):
         yield from _dataset_figures(metrics, "" if name == ALL_HOSPITALS else name)
+    for name, at_hospital in release["evaluation"].get("hospitals", {}).items():
+        if baseline := at_hospital.get("baseline"):
+            yield Figure(OWN, AUROC, baseline["auroc"] / 100, math.nan, math.nan, hospital=name)
+            difference = [baseline[key] / 100 for key in ("difference", "low", "high")]
+            yield _figure(AUROC, difference, minus=OWN, hospital=name)
     for label, true_positives, false_negatives, _, false_positives, negatives in outcomes(release):
         yield from proportion(MERGED, SENSITIVITY, true_positives, true_positives + false_negatives, label)
         yield from proportion(MERGED, SPECIFICITY, negatives - false_positives, negatives, label)

@@ -10,7 +10,7 @@ devices and the test's thresholds. What a program cannot know, such as the ethic
 Tests: tests/datavector/release/pages/test_report.py, tests/datavector/release/test_write.py.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from datavector.artifacts.base_model import Input
@@ -27,7 +27,7 @@ from datavector.release.pages.hospital_results import patient_flows
 from datavector.release.pages.leading_auroc import AurocKind, unranked_pairs
 from datavector.release.pages.population import counted_noun, person_noun, separation_warning
 from datavector.release.pages.report_summary import OVERLAP_NOT_CHECKED, headline
-from datavector.release.pages.results_table import Percentages, ReleaseResults, name_subgroup
+from datavector.release.pages.results_table import BaselineRow, Percentages, ReleaseResults, baselines, name_subgroup
 from datavector.release.schema import Evaluation, ReleaseInfo
 from datavector.utils.console import format_count, format_list
 
@@ -148,6 +148,8 @@ def _items(release: ReleaseInfo) -> Iterator[tuple[str, str, str]]:
         subgroups = [f"{name} {Percentages.of(figures.leading_auroc(subgroup=name))}" for name in names]
         yield "23a", "AUROC by subgroup", f"Mean {AurocKind.of(release).value}: {format_list(subgroups, MAX_LISTED)}"
     yield "23b", "Performance by hospital", _by_dataset(evaluation, figures)
+    if compared := baselines(release, figures):
+        yield "23b", "Against each hospital's own model", _against_own_models(compared)
     yield "25", "Summary", ". ".join(headline(release)[1:]).replace("\n", " ")
     with_detector = "The model refuses many of them, but not all"
     without_detector = "The model does not detect them"
@@ -256,6 +258,14 @@ def _by_class(release: ReleaseInfo, figures: ReleaseResults) -> str:
         patients = format_count(results["patients"], noun)
         entries.append(f"{label}: {title} {Percentages.of(figures.leading_auroc(label=label))}{pooled}, {patients}")
     return format_list(entries, MAX_LISTED) or "none yet"
+
+
+def _against_own_models(rows: Sequence[BaselineRow]) -> str:
+    entries = [
+        f"{row.hospital}: {Percentages.of(row.own).value} %, {Percentages.of(row.difference).as_difference}"
+        for row in rows
+    ]
+    return f"The own model's mean AUROC, and the merged model's gain. {format_list(entries, MAX_LISTED)}"
 
 
 def _by_dataset(evaluation: Evaluation, figures: ReleaseResults) -> str:

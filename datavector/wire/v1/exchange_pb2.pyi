@@ -449,7 +449,7 @@ class Network(_message.Message):
     def __init__(self, version: _Optional[str] = ..., weights: _Optional[_Union[FileInfo, _Mapping]] = ..., generation: _Optional[int] = ..., last_sequence: _Optional[int] = ...) -> None: ...
 
 class VisitReport(_message.Message):
-    __slots__ = ("version", "validation", "refusal", "groups", "about", "touched", "patients", "patient_ids")
+    __slots__ = ("version", "validation", "refusal", "groups", "about", "touched", "patients", "patient_ids", "baseline")
     class AboutEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -465,6 +465,7 @@ class VisitReport(_message.Message):
     TOUCHED_FIELD_NUMBER: _ClassVar[int]
     PATIENTS_FIELD_NUMBER: _ClassVar[int]
     PATIENT_IDS_FIELD_NUMBER: _ClassVar[int]
+    BASELINE_FIELD_NUMBER: _ClassVar[int]
     version: str
     validation: Counts
     refusal: str
@@ -473,7 +474,20 @@ class VisitReport(_message.Message):
     touched: bool
     patients: Patients
     patient_ids: PatientIds
-    def __init__(self, version: _Optional[str] = ..., validation: _Optional[_Union[Counts, _Mapping]] = ..., refusal: _Optional[str] = ..., groups: _Optional[_Iterable[_Union[Group, _Mapping]]] = ..., about: _Optional[_Mapping[str, str]] = ..., touched: _Optional[bool] = ..., patients: _Optional[_Union[Patients, _Mapping]] = ..., patient_ids: _Optional[_Union[PatientIds, str]] = ...) -> None: ...
+    baseline: Baseline
+    def __init__(self, version: _Optional[str] = ..., validation: _Optional[_Union[Counts, _Mapping]] = ..., refusal: _Optional[str] = ..., groups: _Optional[_Iterable[_Union[Group, _Mapping]]] = ..., about: _Optional[_Mapping[str, str]] = ..., touched: _Optional[bool] = ..., patients: _Optional[_Union[Patients, _Mapping]] = ..., patient_ids: _Optional[_Union[PatientIds, str]] = ..., baseline: _Optional[_Union[Baseline, _Mapping]] = ...) -> None: ...
+
+class Baseline(_message.Message):
+    __slots__ = ("auroc", "difference", "low", "high")
+    AUROC_FIELD_NUMBER: _ClassVar[int]
+    DIFFERENCE_FIELD_NUMBER: _ClassVar[int]
+    LOW_FIELD_NUMBER: _ClassVar[int]
+    HIGH_FIELD_NUMBER: _ClassVar[int]
+    auroc: int
+    difference: int
+    low: int
+    high: int
+    def __init__(self, auroc: _Optional[int] = ..., difference: _Optional[int] = ..., low: _Optional[int] = ..., high: _Optional[int] = ...) -> None: ...
 
 class Patients(_message.Message):
     __slots__ = ("taught", "held_out", "left_out", "evaluated")

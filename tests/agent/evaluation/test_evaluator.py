@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 import torch
 
+from agent.consent.answers import Answers
 from agent.evaluation.evaluator import ReleaseEvaluator
 from agent.settings import PrivacySettings
 from agent.state_folder import StateFolder
@@ -22,6 +23,7 @@ from datavector.evaluation.patient_counts import PatientFlow, evaluate_logits
 from datavector.personalisation.advice import advise
 from datavector.release.graph.ood import OodDetector
 from datavector.training.inference import run_inference
+from datavector.utils.fs import sha256_file
 from datavector.wire.causes import Cause
 from datavector.wire.names import PollResponse
 from datavector.wire.poll_reply import PollReply
@@ -47,9 +49,11 @@ def evaluate(
         validation: DecodedImages = VALIDATION,
         training: DecodedImages = train_set,
         max_per_day: int = 24,
+        held_out: str = "val",
+        own_vector: str = "",
         **settings: Any,
     ) -> str:
-        images = {"train": training, "val": validation}
+        images = {"train": training, held_out: validation}
         records = [replace(record, split=split) for split, part in images.items() for record in part.records]
         evaluator = ReleaseEvaluator(
             settings=PrivacySettings(**{"min_class_size": 3, **settings}),
@@ -58,10 +62,11 @@ def evaluate(
             state=state,
             base=aggregator.base,
             own_model=tuned,
+            own_vector=own_vector or sha256_file(aggregator.vector),
             max_merges=4,
             announced=(9, 9, 8),
             load_images=images.__getitem__,
-            held_out="val",
+            held_out=held_out,
             device=torch.device("cpu"),
             records=records,
         )
@@ -98,6 +103,29 @@ def test_uploaded_histograms_have_noise_that_a_repeated_evaluation_does_not_redr
     load_weights(network, aggregator.base, aggregator.receiver.store.weights(VERSION))
     exact = evaluate_logits(VALIDATION.labels, run_inference(network, aggregator.base, VALIDATION.images).logits)
     assert first == second != [str(count) for count in exact.scores.ravel()]
+
+
+def test_own_model_is_reported_until_an_image_is_excluded(aggregator, evaluate, tmp_path):
+    evaluate(aggregator.release(), validation=noisy_colours(30, 2), held_out="test")
+    baseline = aggregator.receiver.store.load_evaluations(VERSION)["north"].baseline
+    assert 0 < baseline.auroc == evaluation_entries(aggregator)[0].payload["baseline"]["auroc"]
+
+    state = StateFolder(tmp_path)
+    state.ledger = aggregator.client.ledger
+    answers = Answers(state)
+    assert not answers.is_own_model_closed(sha256_file(aggregator.vector))
+    answers.close()
+    assert answers.is_own_model_closed(sha256_file(aggregator.vector))
+    with state.ledger.sending("vector", to="", bytes=1, sha256="a later training's"):
+        pass
+    assert not answers.is_own_model_closed("a later training's")
+
+
+@pytest.mark.parametrize("obstacle", [{"send_baseline": False}, {"held_out": "val"}, {"own_vector": "never sent"}])
+def test_results_are_sent_without_the_own_model(aggregator, evaluate, obstacle):
+    evaluate(aggregator.release(), **{"validation": noisy_colours(30, 2), "held_out": "test", **obstacle})
+    payload = evaluation_entries(aggregator)[0].payload
+    assert ("validation" in payload, "baseline" in payload) == (True, False)
 
 
 def test_ledger_records_every_uploaded_value(aggregator, evaluate):

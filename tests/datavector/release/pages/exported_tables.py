@@ -72,6 +72,12 @@ def _flow(report, row):
         yield cell, column
 
 
+def _baseline(report, row):
+    cells = report.row("own and the merged", row["hospital"], "own model")
+    columns = ("evaluated", "own_auroc", _interval("merged_auroc"), _interval("difference"))
+    yield from zip(cells.values(), columns, strict=True)
+
+
 def _classes(report, row):
     if row["hospital"] not in POOLED:
         cells = report.row("", row["hospital"], "without it", row["class"])
@@ -116,6 +122,7 @@ def _subgroups(report, row):
 
 _PLACES = {
     "flow.csv": _flow,
+    "baseline.csv": _baseline,
     "classes.csv": _classes,
     "thresholds.csv": _thresholds,
     "hospitals.csv": _hospitals,

@@ -6,6 +6,7 @@ from xml.etree import ElementTree
 import pytest
 
 from datavector.errors import UsageError
+from datavector.evaluation.patient_counts import Baseline
 from datavector.release.pages.export import export_report
 from datavector.release.pages.methods import describe_methods
 from datavector.release.pooled_results import add_hospital_results, evaluate_reference_set
@@ -29,6 +30,7 @@ def study(request):
         name: replace(with_ood_patients(result, 1, 2, 1, 0, 0), subgroups={("=sex", "female"): result.counts.scores})
         for name, result in CLINIC_RESULTS.items()
     }
+    results["rosendahl"] = replace(results["rosendahl"], people=124, baseline=Baseline(97, -7, -14, 0))
     evaluation = add_hospital_results(evaluate_reference_set(None), results, frozenset({"rosendahl", "vidir"}))
     return release | {"inputs": release["inputs"][:2], "evaluation": evaluation, "hasOodDetector": True}
 
@@ -50,6 +52,19 @@ def test_external_hospital_has_its_own_rows_and_subgroups_are_summed(study, tmp_
     (subgroup,) = read_rows(tmp_path / "subgroups.csv")
     assert subgroup["subgroup"] == " =sex: female", "a spreadsheet must not compute a hospital's text"
     assert subgroup["evaluated"] == "388"
+
+
+def test_report_opens_with_the_baselines_and_names_who_sent_none(study, tmp_path):
+    export_report(study, tmp_path)
+    (row,) = read_rows(tmp_path / "baseline.csv")
+    columns = ("hospital", "evaluated", "own_auroc", "difference", "difference_low", "difference_high")
+    assert [row[column] for column in columns] == ["rosendahl", "124", "97", "-7", "-14", "0"]
+    opening = (tmp_path / "report.html").read_text(encoding="utf-8").partition("</section>")[0]
+    assert "No comparison from vidir" in opening
+    assert "rosendahl: 97 %, -7 points (-14 to +0)" in (tmp_path / "MODEL_CARD.md").read_text(encoding="utf-8")
+    line = ElementTree.parse(tmp_path / "baseline.svg").find(".//{*}line[@class='range']")
+    assert (line.get("x1"), line.get("x2")) == ("45.0", "150.0"), "the axis has 300 units for -20 to +20 points"
+    assert 'x1="45.0" x2="150.0"' in opening
 
 
 def test_figures_are_svg_documents_inside_the_folder(study, tmp_path):

@@ -1,0 +1,51 @@
+"""Compare a release with the hospital's own model, for the evaluation results that leave the hospital.
+
+The comparison ranks the patients and classes of the uploaded histograms, by scores with the same noise and bins. So the
+release's side of it is what those histograms already show, and the own model's is no more exact.
+
+Tests: tests/agent/evaluation/test_own_baseline.py.
+"""
+
+import math
+from dataclasses import dataclass, field
+
+import numpy as np
+from numpy.typing import ArrayLike
+
+from datavector.artifacts.safetensors_io import FloatArray
+from datavector.evaluation.bootstrap import AUROC
+from datavector.evaluation.patient_counts import Baseline, PatientEvaluation
+from datavector.evaluation.roc import count_auroc_classes, quantize_scores
+from datavector.evaluation.samples import Array, Samples
+from datavector.evaluation.score_noise import ScoreNoise
+from datavector.evaluation.table import evaluate
+from datavector.personalisation.overview import OWN_MODEL, RELEASE
+
+
+@dataclass(frozen=True, eq=False)
+class ReportedSamples(Samples):
+    """The samples that are in a hospital's histograms. `shared` marks the classes that are not suppressed."""
+
+    noise: ScoreNoise = field(kw_only=True)
+
+    def scores(self, logits: ArrayLike) -> Array:
+        entries = self.entries
+        noisy = entries.add_noise(super().scores(logits), self.noise, self.is_shared, self.classes.softmax_size)
+        return quantize_scores(noisy)
+
+
+def compare_with_own_model(
+    evaluation: PatientEvaluation, samples: ReportedSamples, release: FloatArray, own: FloatArray
+) -> Baseline | None:
+    """Compare the two models' logits on the samples of `evaluation`; None if that must not leave the hospital."""
+    histograms = evaluation.counts.scores
+    if histograms is None or not evaluation.allows_baseline or not np.isfinite(own).all():
+        return None
+    table = evaluate(samples, {RELEASE: release, OWN_MODEL: own}, [(RELEASE, OWN_MODEL)], [AUROC])
+    own_auroc = table.get(OWN_MODEL, AUROC)
+    difference = table.estimate(RELEASE, AUROC, minus=OWN_MODEL)
+    reported_classes = count_auroc_classes(histograms[samples.classes.output_slice])
+    if own_auroc is None or difference is None or own_auroc.classes != reported_classes:
+        return None
+    value, low, high = (100 * share for share in difference)
+    return Baseline(round(100 * own_auroc.value), round(value), math.floor(low), math.ceil(high))
