@@ -216,7 +216,7 @@ def _print_summary(output: Path, base: BaseModelFolder) -> None:
     recipe = base.recipe
     min_steps = f", at least {recipe.min_steps} steps" if recipe.min_steps else ""
     typer.echo(f"training: {format_count(recipe.epochs, 'epoch')}{min_steps}, learning rate {recipe.learning_rate:g}")
-    typer.echo(f"noise on vectors: {100 * recipe.noise:g}%; the network bears {100 * base.measured_noise:g}%")
+    typer.echo(f"noise on vectors: {100 * recipe.noise:g}%; the network tolerates up to {100 * base.measured_noise:g}%")
     if recipe.noise < (minimum := default_min_noise(base)):
         typer.echo(
             f"warning: agents will decline to train with less noise than {100 * minimum:g}%; give --noise {minimum:g}, "

@@ -36,7 +36,7 @@ NoiseOption = Annotated[
     float | None,
     typer.Option(
         help="Noise on the vectors, as a share of each matrix's root mean square, such as 0.08. Default: what the "
-        "network bears."
+        "network tolerates."
     ),
 ]
 

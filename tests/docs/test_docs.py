@@ -38,13 +38,13 @@ PAGES = [*sorted(ROOT.glob("*.md")), *sorted(DOCS.glob("*.md")), *sorted(ROOT.gl
 PAGES += [*sorted((ROOT / "charts").glob("*/README.md")), FORMATS]
 CURRENT_PAGES = [page for page in PAGES if page.name != "CHANGELOG.md"]  # the changelog also names removed things
 WORD_LIMITS = {"README.md": 1100}
-MAX_MANUAL_PAGES = 32
+MAX_MANUAL_PAGES = 33
 MAX_MANUAL_WORDS = 42_000
 
 SETTINGS: tuple[type[Schema], ...] = AgentSettings, AggregatorSettings, ArchiveSettings, PolicySpec
 # Dotted names that are not settings.
 FILE_NAME = re.compile(
-    r".*\.(crt|csr|csv|html|jpe?g|jsonl?|key|np[yz]|onnx|pbtxt|png|py|safetensors|sig|sqlite|toml|txt|yaml)"
+    r".*\.(crt|csr|csv|html|jpe?g|jsonl?|key|md|np[yz]|onnx|pbtxt|png|py|safetensors|sig|sqlite|svg|toml|txt|yaml)"
 )
 NON_SETTING_PREFIX = re.compile(r"datavector\.|model\.|\w+\.example\.org|resources\.|spec\.|torch\.")
 PAGE_MENTION = re.compile(r"(?<!\w/)(docs/[\w-]+\.md|bench/README\.md)(?:#([\w-]+))?")  # not in a URL

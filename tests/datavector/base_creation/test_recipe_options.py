@@ -39,7 +39,7 @@ def test_noise_is_measured_and_another_level_gets_a_warning(create, tmp_path, op
     output = create(*options).output
     base = BaseModelFolder.load(tmp_path / "base")
     assert (base.recipe.noise, base.measured_noise) == (noise, 0.08)
-    assert f"noise on vectors: {noise:.0%}; the network bears 8%" in output
+    assert f"noise on vectors: {noise:.0%}; the network tolerates up to 8%" in output
     assert ("privacy.min_noise" in output) == (noise < 0.08)
     assert ("can ruin the model" in output) == (noise > 0.08)
 
