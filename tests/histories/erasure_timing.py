@@ -2,6 +2,7 @@
 
 All hospitals are in `expectedMembers`, and `waitSeconds` is a day above the time between two connections. They connect
 at even intervals, and the first asks just after its connection. Another one asks ten days later, or is absent.
+The patient was trained on, unless the case says "tested".
 """
 
 import io
@@ -11,46 +12,56 @@ from itertools import pairwise, product
 from typing import NamedTuple
 
 from aggregator.store.scheduled_withdrawals import read_scheduled
+from datavector.evaluation.roc import MIN_PATIENTS
+from datavector.release.lineage import released_thresholds
 from tests.histories.consortium import DAY, HOUR, WEEK, open_consortium
 
 SCHEDULES = {"nightly": DAY, "weekly": WEEK}
-CASES = ("one request", "two requests", "one absent")
+CASES = ("one request", "two requests", "one absent", "tested, one absent")
 
 
 class Cost(NamedTuple):
-    """Days count from the first request. The trainings are the busiest hospital's."""
+    """Days count from the first request. A model is a finished one that decides for each class.
+
+    The trainings are the busiest hospital's.
+    """
 
     withdrawn_day: float
     days_without_model: float
     trainings: int
 
 
-def measure(size: int, schedule: str, case: str) -> Cost:
+def measure(size: int, schedule: str, case: str, **spec: object) -> Cost:
     period = SCHEDULES[schedule]
     hospitals = [f"h{number:02}" for number in range(size)]
     wait = {"waitSeconds": (period + DAY).total_seconds()}
-    with open_consortium(expectedMembers=hospitals, generations=wait) as consortium:
+    with open_consortium(**{"expectedMembers": hospitals, "generations": wait} | spec) as consortium:
         has_finished_model = []
 
         def observe() -> None:
             served = consortium.served
-            has_finished_model.append((consortium.now, bool(served and not served.status.is_interim)))
+            is_finished = served and not served.status.is_interim
+            thresholds = released_thresholds(consortium.store.release(served.name)) if is_finished else {}
+            has_finished_model.append((consortium.now, sum(map(bool, thresholds.values())) == 2))
 
         first_connection = consortium.now
         for number, name in enumerate(hospitals):
             consortium.start(name, every=period, after=period * number / size, data={"watch": False})
+            consortium.images[name].add(2 * MIN_PATIENTS, "test")
         consortium.finish_updates()
         consortium.run(period - (consortium.now - first_connection) % period + HOUR)
         consortium.aggregator.after_round.append(observe)
         trainings = consortium.trainings
         asked_at = consortium.now
-        consortium.erase(hospitals[0])
+        consortium.erase(hospitals[0], split="test" if "tested" in case else "train")
         if case == "two requests":
             consortium.run(10 * DAY)
             consortium.erase(hospitals[1])
-        elif case == "one absent":
+        elif "one absent" in case:
             consortium.stop(hospitals[1])
         consortium.finish_updates()
+        consortium.run(DAY)
+        observe()
         withdrawn_at = max(erasure.withdrawn_at for erasure in read_scheduled(consortium.store.root))
         gap = sum((end - start) / DAY for (start, has_model), (end, _) in pairwise(has_finished_model) if not has_model)
         most_trainings = max((consortium.trainings - trainings).values())

@@ -138,6 +138,15 @@ def test_one_request_costs_no_day_without_a_finished_model(size, schedule):
     assert measure(size, schedule, "one request").days_without_model == 0
 
 
+@pytest.mark.parametrize("schedule", ["nightly", "weekly"])
+@pytest.mark.parametrize("case", ["one absent", "tested, one absent"])
+@pytest.mark.parametrize("size", [pytest.param(3, marks=pytest.mark.core), 5])
+def test_absent_hospital_costs_no_day_without_a_model_that_decides(size, case, schedule):
+    cost = measure(size, schedule, case)
+    assert cost.days_without_model == 0
+    assert cost.withdrawn_day <= 28
+
+
 def test_absent_hospital_loses_the_vector_that_it_retrained_from_the_patients_model(new_consortium):
     consortium = with_model(new_consortium(expectedMembers=[*"abcd"]), "abcd")
     consortium.stop("d")

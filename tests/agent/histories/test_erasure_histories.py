@@ -18,7 +18,7 @@ from agent.participant.failures import Activity
 from agent.patient.answer import PatientLookup
 from agent.patient.erase import erase_patients
 from agent.patient.plan import Order
-from agent.patient.request import UNKNOWN_ID, read_erasures
+from agent.patient.request import UNKNOWN_ID, ErasureRequest, read_erasures
 from agent.state_folder import StateFolder
 from aggregator.store.result_withdrawals import ResultWithdrawals
 from aggregator.store.scheduled_withdrawals import read_scheduled
@@ -99,7 +99,8 @@ class ErasureHistory(History):
                 return datetime.now(zone) + timedelta(history.days)
 
         self.clock = Clock
-        for module in ("agent.patient.scheduling", "agent.patient.erase", "agent.patient.plan"):
+        aggregator = ("aggregator.receiver.accounts", "aggregator.receiver.resource_view", "aggregator.store.inbox")
+        for module in ("agent.patient.scheduling", ErasureRequest.__module__, *aggregator):
             monkeypatch.setattr(f"{module}.utc_now", lambda: Clock.now(UTC))
         monkeypatch.setattr("agent.patient.erase.WITHDRAW_RETRY_SECONDS", 0)
         monkeypatch.setattr("agent.transport.withdrawal_replay.MINUTE", 0)  # the agent's pauses take no time

@@ -153,7 +153,7 @@ def test_only_a_replay_for_the_base_model_confirms_a_hospital(restored, small_ba
     other_base = f"sha256:{'0' * 64}"
     assert north.poll("small", repeats_withdrawals=True).awaits_withdrawals
     north.withdraw(preview=True)
-    north.preview_erasure([], [])
+    north.preview_erasure([], [], sends_replacement=True)
     north.withdraw(other_base)
     north.unary("RepeatWithdrawal", WithdrawRequest(base_digests=[other_base]), WithdrawReply)  # its other agent
     assert awaited(restored) == ["north", "south"]

@@ -44,9 +44,8 @@ def request(federation: Federation, within=28 * DAY, *, sender="north", **fields
     vectors = [
         SentVector(base_digest=digest, sha256=sha256) for digest, sha256 in federation.clients["north"].ledger.vectors()
     ]
-    erasure = Erasure(
-        **{"name": "a", "deadline": int((utc_now() + within).timestamp()), "vectors": vectors[:2]} | fields
-    )
+    times = {"requested": int(utc_now().timestamp()), "deadline": int((utc_now() + within).timestamp())}
+    erasure = Erasure(**{"name": "a", "vectors": vectors[:2]} | times | fields)
     return federation.clients[sender].replay_withdrawals([erasure]).account.erasures[0]
 
 
