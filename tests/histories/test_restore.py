@@ -2,7 +2,7 @@
 
 import pytest
 
-from aggregator.store.files import UNCONFIRMED_FOLDER
+from aggregator.store.files import RESTORED_MARKER
 from aggregator.store.restore_hold import RestoreHold
 from datavector.release.lineage import read_description
 from tests.histories.consortium import DAY, HOUR, POLICY
@@ -37,15 +37,16 @@ def test_results_stay_out_of_the_report_until_their_hospital_confirms(new_consor
         return sorted(read_description(release)["evaluation"]["hospitals"]) if release.exists() else None
 
     assert reported() == [*"abc"]
+    marker = consortium.store.root / RESTORED_MARKER
+    marker.touch()
+    assert RestoreHold.read(consortium.store).awaited(consortium.served) == {*"abc"}, "until the report is rebuilt"
+    marker.unlink()
     consortium.stop("c")
     consortium.back_up()
     if has_withdrawn:
         consortium.withdraw("c")
         consortium.run(HOUR)
     consortium.restore(loses_resources=loses_resources)
-    for mark in "ab":
-        (consortium.store.root / UNCONFIRMED_FOLDER / mark).unlink()
-    assert RestoreHold.read(consortium.store).awaited(next(iter(consortium.versions.values()))) == {"c"}, "no round yet"
     consortium.run(2 * HOUR)
     assert reported() == sorted(consortium.served.status.evaluation.hospitals) == [*"ab"]
     consortium.start("c", training={"enabled": False})
