@@ -170,8 +170,9 @@ def skip_networks(monkeypatch: pytest.MonkeyPatch) -> None:
     def run_inference(_network, _base, images, **_):
         return SimpleNamespace(logits=torch.zeros(len(images), 2))
 
-    for name in ("build_on_device", "load_weights", "run_baselines"):
+    for name in ("build_on_device", "load_weights"):
         monkeypatch.setattr(f"agent.evaluation.evaluator.{name}", lambda *_: None)
+    monkeypatch.setattr("agent.evaluation.evaluator.run_baselines", lambda *_: {})
     monkeypatch.setattr("agent.evaluation.evaluator.run_inference", run_inference)
     monkeypatch.setattr(ReleaseEvaluator, "_write_local_report", lambda *_: None)
     monkeypatch.setattr("agent.participant.tasks.judge_served_release", lambda *_: None)

@@ -19,7 +19,6 @@ from agent.releases.revocation import end_models
 from agent.state_folder import AGENT, StateFolder
 from agent.transport.disclosure_ledger import EntryKind
 from agent.withdrawal import rejoin
-from aggregator.receiver.service import _describe_files
 from datavector.backbones.factory import build_model
 from datavector.errors import NotReady
 from datavector.head.shared import fit_shared_head
@@ -30,7 +29,6 @@ from datavector.release.signature import Signers, read_signature, write_signatur
 from datavector.release.write import write_release
 from datavector.training.inference import run_inference
 from datavector.utils.fs import claim_folder
-from datavector.wire.v1.exchange_pb2 import DescribeReleaseReply
 from tests.agent.histories import test_agent_histories
 from tests.agent.histories.scripted_receiver import ScriptedReceiver
 from tests.agent.histories.test_agent_histories import MODES, History, serving  # noqa: F401
@@ -60,7 +58,7 @@ class ReleasingReceiver(ScriptedReceiver):
     async def _describe_release(self, _request, _call):
         if self.served in self.revoked:
             raise NotReady("there is no release", remedy="wait")
-        return DescribeReleaseReply(version=self.served, files=await _describe_files(self._release_files(self.served)))
+        return await self._release_reply(self._versions[self.served])
 
 
 class PersonalisedHistory(History):
