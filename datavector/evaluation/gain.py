@@ -61,7 +61,9 @@ def beats_chance(auroc: Estimate) -> bool:
     return auroc.low > CHANCE
 
 
-def format_difference(estimate: Estimate, unit: str = "") -> str:
+def format_difference(estimate: Estimate | None, unit: str = "") -> str:
     """Format a paired difference in points, such as "+4.2 (-4.9 to +13.2)"."""
+    if estimate is None or math.isnan(estimate.value):
+        return "undefined"
     value, low, high = (100 * share for share in estimate)
-    return "undefined" if math.isnan(value) else f"{value:+.1f}{unit} ({low:+.1f} to {high:+.1f})"
+    return f"{value:+.1f}{unit} ({low:+.1f} to {high:+.1f})"

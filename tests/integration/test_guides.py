@@ -148,7 +148,7 @@ def test_reduced_recipe_for_the_public_data_set_ends_with_a_verdict(reader):
         "Merged, generation 0   39.0 (35.2 to 42.7)   41.7 (36.0 to 46.9)   70.0 (67.5 to 72.3)   1   14.2",
         "Verdict on 'Merged, generation 0', in points of AUROC on all test images, with paired 95% intervals:",
         "- At home, and at other hospitals: cannot be answered, as the test images name no hospital.",
-        "- Overall: it is better than the best single hospital (west alone): +0.8 (+0.3 to +2.8).",
+        "- Overall: it is better than the best single hospital in each metric: +0.8 (+0.3 to +2.8).",
     )
     assert outdated_lines("\n".join(expected), printed) == [], printed
 

@@ -155,12 +155,17 @@ def _answer(result: SimulationResult, merged: Row, question: Question) -> str:
 
 
 def _compare(gain: Gain, baseline: str) -> str:
-    """Say how "it" compares with a baseline, in a sentence that gives the AUROC, and the accuracy if that decides."""
-    return f"it is {gain.outcome} than {baseline}: {_format_gain(gain)}."
+    """Say how the model compares with a baseline. Give the AUROC, and the accuracy if that decides."""
+    text = f"it is {gain.outcome} than {baseline}: {format_difference(gain.auroc)}."
+    if Outcome.of(gain.auroc) is not gain.outcome:
+        text += f" The accuracy decides that: {format_difference(gain.accuracy)}."
+    return text
 
 
-def _format_gain(gain: Gain) -> str:
-    return format_difference(gain.auroc) if gain.auroc and Outcome.of(gain.auroc) is gain.outcome else str(gain)
+def _format_loss(gain: Gain) -> str:
+    if Outcome.of(gain.auroc) is Outcome.WORSE:
+        return format_difference(gain.auroc)
+    return f"{format_difference(gain.accuracy)} in accuracy"
 
 
 def _gains_by_hospital(result: SimulationResult, merged: Row, question: Question) -> dict[str, Gain]:
@@ -175,7 +180,7 @@ def _gains_by_hospital(result: SimulationResult, merged: Row, question: Question
 
 def _exceptions(overall: Gain, gains: Mapping[str, Gain]) -> Iterator[str]:
     """Name the hospitals for which the overall figure does not speak."""
-    if worse := [f"{name} {_format_gain(gain)}" for name, gain in gains.items() if gain.outcome is Outcome.WORSE]:
+    if worse := [f"{name} {_format_loss(gain)}" for name, gain in gains.items() if gain.outcome is Outcome.WORSE]:
         yield f"It loses to the model of {format_list(worse, MAX_LISTED)}."
     undecided = [name for name, gain in gains.items() if gain.outcome is Outcome.UNCLEAR]
     unclear = [name for name in undecided if gains[name].auroc]

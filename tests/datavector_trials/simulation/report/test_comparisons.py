@@ -1,3 +1,4 @@
+import re
 from dataclasses import replace
 
 import numpy as np
@@ -101,6 +102,12 @@ def test_verdict_names_a_loss_in_balanced_accuracy_that_the_auroc_hides():
     result = compare([model("merged", LABELS - 5), model("pooled", LABELS - 0.5)])
     assert result.gains[Question.POOLED].auroc.value == 0
     assert "worse than pooled training in balanced accuracy: -50.0" in result.verdict[-1]
+
+
+def test_more_errors_are_a_loss_although_the_ranking_is_as_good():
+    result = compare([model("alone", LABELS - 0.5, "north"), model("merged", LABELS - 5)])
+    assert result.gains[Question.HOME].outcome is Outcome.WORSE
+    assert re.findall(r"[-+][\d.]+(?= \()", result.verdict[1]) == ["+0.0", "-80.0", "-80.0"]
 
 
 def test_single_hospital_has_the_pooled_auroc():
