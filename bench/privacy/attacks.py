@@ -56,7 +56,7 @@ class Target:
     @cached_property
     def candidates(self) -> Candidates:
         evaluator = self.federation.evaluator
-        same_source = evaluator.test_indices(self.name) or range(len(evaluator.test))
+        same_source = np.flatnonzero(evaluator.samples.is_at(self.name)).tolist() or range(len(evaluator.test))
         members = self._draw(self.federation.hospitals[self.name].train.records, MEMBERS)
         non_members = self._draw([evaluator.test.records[index] for index in same_source], NON_MEMBERS)
         return Candidates(concatenate([members, non_members]), len(members))

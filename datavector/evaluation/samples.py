@@ -75,7 +75,8 @@ class Samples:
 
     def for_entries[Value: np.generic](self, values: NDArray[Value]) -> NDArray[Value]:
         """Give each entry the value of its first sample."""
-        return values[self.entries.images[np.unique(self.entries.entry_indices, return_index=True)[1]]]
+        _, first_labels = np.unique(self.entries.entry_indices, return_index=True)
+        return values.take(self.entries.images.take(first_labels))
 
     @property
     def is_shared(self) -> Mask:
