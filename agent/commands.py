@@ -300,7 +300,7 @@ def patient_readmit(
     assignments: SetOption = None,
     yes: YesOption = False,
 ) -> None:
-    """Let the agent use an erased patient's images again. Restores no upload, and cancels no withdrawal."""
+    """Lift an erasure's exclusion, or a remembered objection. Restores no upload, and cancels no withdrawal."""
     from agent.patient.readmit import readmit_patient
     from agent.patient.show import read_ids
 

@@ -8,9 +8,8 @@ policy.json             the aggregator's merge policy, as of the agent's last st
 bases/<hex>/            base models
 images/, training/      cache of decoded images; checkpoints, the trained weights and the own model; never sent
 test-part               the fraction of patients that the hospital holds out to evaluate releases
-taught.json             training history: digests of the patients and images that were used in training
-patients.json           keyed digests of the patients of each upload and personalised fit, and of erased patients
-roster.json             digests of the images that the agent works with, and their splits: see agent.consent
+catalogue.sqlite        the images and patients, with their splits, uses, objections and exclusions: see agent.catalogue
+new-catalogue           made by a person, to give up a lost catalogue
 files.json              the digests and DICOM headers of the listed files, so that they are not read again
 restarts                how many trainings in a row exclusions have ended
 answers.json            which evaluation reports were sent before the last exclusion of an image
@@ -26,7 +25,7 @@ personalised.json       what it was fitted from
 signer.key              signs it
 judged.json             the releases that were judged on the held-out patients: see agent.releases.judgements
 post/                   an air-gapped hospital's pending requests and replies: see agent.transport.offline_spool
-lock, patients.lock     held by the running agent; and by whoever changes patients.json
+lock, patients.lock     held by the running agent; and by whoever changes the catalogue
 reserve                 space for a withdrawal on a full disk: see datavector.utils.disk_reserve
 .datavector-agent       marks the folder as an agent's, and names its format: see agent.migrations
 """
@@ -53,19 +52,19 @@ logger = logging.getLogger(__name__)
 AGENT = "agent"  # the owner's name in the folder's marker file
 BACKUP_FILES = (
     "ledger.jsonl",
-    "taught.json",
+    "catalogue.sqlite",
     "identity.json",
     "releases.json",
     "policy.json",
     "test-part",
     "uses-manifest",
     "answers.json",
-    "patients.json",
     f".datavector-{AGENT}",  # says whether a restored folder must be migrated
 )
+OLD_RECORDS = ("roster.json", "taught.json", "patients.json")  # up to 0.23; an older backup has the last two
 OWN_MODEL_FILE = "own-{}.safetensors"
 # These may precede the first start: a server or a `patient` command may have run earlier.
-UNCLAIMED_FILES = (*BACKUP_FILES, PERSONALISED_FOLDER, "patients.lock")
+UNCLAIMED_FILES = (*BACKUP_FILES, *OLD_RECORDS, PERSONALISED_FOLDER, "patients.lock", "new-catalogue")
 
 
 class StateFolder:
@@ -82,10 +81,9 @@ class StateFolder:
         self.training = root / "training"
         self.tuned_weights = self.training / TUNED_WEIGHTS_FILE
         self.test_split_marker = root / "test-part"
-        self.training_history = root / "taught.json"
-        self.patients = root / "patients.json"
-        self.patients_lock = root / "patients.lock"
-        self.roster = root / "roster.json"
+        self.catalogue = root / "catalogue.sqlite"
+        self.catalogue_lock = root / "patients.lock"
+        self.new_catalogue_marker = root / "new-catalogue"
         self.known_files = root / "files.json"
         self.restarts = root / "restarts"
         self.answers = root / "answers.json"
@@ -103,11 +101,6 @@ class StateFolder:
         self.signer_key = root / "signer.key"
         self.signer_certificate = self.personalised / SIGNER_FILE
         self.lock = root / "lock"
-
-    @property
-    def has_trained(self) -> bool:
-        """Whether a training has begun here, or in the folder from whose backup this one is restored."""
-        return is_dir(self.training) or (is_file(self.training_history) and is_file(self.test_split_marker))
 
     @property
     def serves_personalised_model(self) -> bool:

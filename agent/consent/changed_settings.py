@@ -5,7 +5,8 @@ The preflight checks show these counts before the agent acts on the new settings
 
 from dataclasses import replace
 
-from agent.consent.roster import Roster
+from agent import migrations
+from agent.catalogue_file import read_catalogue
 from agent.settings import AgentSettings, Data
 from agent.state_folder import StateFolder
 from datavector.data import ImageDataset, ImageRef
@@ -25,12 +26,12 @@ def describe_changed_settings(settings: AgentSettings, classes: Classes) -> str:
     """
     data = settings.require_data()
     state = StateFolder(settings.state)
-    roster = Roster.read(state)
+    roster = read_catalogue(state).roster
     if not roster.data:
         return ""
-    earlier = {name: getattr(roster.nearest_data, name) for name in ROW_SETTINGS}
+    earlier = {name: getattr(migrations.upgrade_settings(roster.data), name) for name in ROW_SETTINGS}
     now = data.model_dump(mode="json", exclude_defaults=True)
-    names = (*roster.removed_settings, *ROW_SETTINGS)
+    names = (*migrations.find_removed_settings(roster.data), *ROW_SETTINGS)
     changed = [f"data.{name}" for name in names if roster.data.get(name) != now.get(name)]
     if not changed:
         return ""

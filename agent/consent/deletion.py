@@ -26,16 +26,12 @@ def delete_scratch_folders(state: StateFolder) -> None:
 
 
 def delete_trainings(state: StateFolder) -> bool:
-    """Delete checkpoints, and undelivered vectors with their weights. Return whether there was anything to delete.
-
-    RESULT_FILE is kept. It holds no image data, and the next training needs it to notice that the images have changed.
-    """
+    """Delete checkpoints, and undelivered vectors with their weights. Return whether there was anything to delete."""
     paths = {*glob(state.training, "*"), *glob(state.retrainings, "*/training"), *glob(state.retrainings, "*/vector.*")}
-    paths.discard(state.training / RESULT_FILE)
     if is_file(state.vector):
         sha256 = sha256_file(state.vector)
         if sha256 in delivered_vectors(state):
-            paths -= {state.tuned_weights, state.own_model(sha256)}
+            paths -= {state.training / RESULT_FILE, state.tuned_weights, state.own_model(sha256)}
         else:
             paths.add(state.vector)
     _delete(paths)

@@ -3,7 +3,7 @@
 An image is *excluded* if it is gone from the hospital's data, or if the settings no longer allow its use, for example
 because its patient objects or is erased. If there is a manifest, "gone" means that no row lists the image.
 
-The agent stores a list of the images that it works with, the *roster*, and checks it against the data:
+The agent checks its roster against the data:
 
 1. before a task reads any image (`ConsentGuard.permit`);
 2. before each attempt to send the task's result (`ConsentGuard.sending`);
@@ -19,11 +19,12 @@ Tests: tests/agent/participant/test_objections.py, tests/agent/participant/test_
 tests/agent/histories/test_agent_histories.py.
 """
 
+import hashlib
 import logging
 import threading
 import time
-from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 
@@ -31,31 +32,33 @@ from google.protobuf.message import Message
 from pydantic import ValidationError
 
 from agent import migrations
+from agent.catalogue.roster import TRAINING_SPLITS, Roster, Sample
+from agent.catalogue.roster_state import Trained, TrainingBegun
+from agent.catalogue.samples import list_records
+from agent.catalogue.tables import Catalogue, Selection, Use
+from agent.catalogue_file import editing_catalogue, is_history_whole, read_catalogue, require_exclusions
 from agent.consent.answers import Answers
 from agent.consent.deletion import delete_reports, delete_trainings
 from agent.consent.errors import ConsentUnknown, RosterOutdated, StaleMount, WorkOutdated
 from agent.consent.restarts import record_restart
-from agent.consent.review import Review, review_images
-from agent.consent.roster import TRAINING_SPLITS, Roster
-from agent.consent.roster_state import Trained, TrainingBegun
-from agent.consent.samples import Sample, list_records
-from agent.data.patient_record import PatientRecord, Use, editing_record, record_upload
-from agent.data.splits import assign_splits
-from agent.data.training_history import TrainingHistory
-from agent.patient.exclusion import identify_copies
-from agent.settings import AgentSettings, Data
+from agent.consent.review import Review, describe_data, review_images
+from agent.data.splits import assign_splits, without_untrained
+from agent.settings import AgentSettings
 from agent.state_folder import StateFolder
 from agent.transport.client import Client
-from agent.transport.disclosure_ledger import EntryKind
+from agent.transport.disclosure_ledger import EntryKind, timestamp
 from agent.transport.offline_spool import discard_spooled_work
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.data import ImageDataset, WarningNote, is_image_folder
+from datavector.data.checks.class_counts import trainable_classes
 from datavector.data.image_identity import short_digest
 from datavector.errors import DataVectorError, ImagesChanged, Interrupted
 from datavector.training.settings import TrainSettings
 from datavector.utils.console import format_count
 from datavector.utils.fs import atomic_write
 from datavector.utils.paths import exists
+from datavector.wire.names import EvaluationReport
+from datavector.wire.v1.exchange_pb2 import VectorInfo
 
 logger = logging.getLogger(__name__)
 
@@ -83,14 +86,23 @@ class Permit:
     """The images that one task may read, as returned by a consent check.
 
     Attributes:
-        images: the images that passed the check.
-        roster: the agent's stored list of the images in use, as it was at that check.
+        roster: as it was at that check.
         splits: the splits that the task reads, such as "train" or "test".
+        selections: the catalogue's numbers of `images`, by split.
+        remaining: all that passed the check, also those that the task has no use for.
     """
 
     images: ImageDataset
     roster: Roster
     splits: tuple[str, ...]
+    selections: Mapping[str, Selection | None]
+    remaining: ImageDataset
+
+    def record(self, catalogue: Catalogue, name: str, uses: Mapping[str, Use], vector: str | None = None) -> None:
+        """Record that an upload or a fit has read these splits. See `Work` for the other arguments."""
+        for split, use in uses.items():
+            if selection := self.selections.get(split):
+                catalogue.add_work(name, use, selection, vector, timestamp())
 
     def require_valid(self, review: Review) -> None:
         """Raise WorkOutdated if `review`, a later consent check, finds an image of the task excluded or edited.
@@ -100,7 +112,7 @@ class Permit:
         """
         is_valid = review.roster.images(self.splits) == self.roster.images(self.splits)
         if "test" in self.splits:
-            is_valid = is_valid and _labels(review.remaining) == _labels(self.images)
+            is_valid = is_valid and _labels(review.remaining) == _labels(self.remaining)
         if not is_valid:
             raise WorkOutdated(
                 "nothing is sent, as images were excluded or changed meanwhile", remedy="the work is done again"
@@ -125,19 +137,24 @@ class ConsentGuard:
         self._stop = stop
         self._update = update
 
-    def permit(self, splits: tuple[str, ...]) -> Permit:
-        """Check consent, and return a `Permit`, which holds the images that a task may read now.
+    def permit(self, splits: tuple[str, ...], *, learns: bool = False) -> Permit:
+        """Check consent, and return the images that a task may read now.
 
-        Raise RosterOutdated if the agent must make a new list of the images to work with, for example because too few
-        of the old list are left.
+        Args:
+            learns: whether the task fits something anew, and so must not read patients whose labels it cannot use.
+        Raises:
+            RosterOutdated: the agent must draw up a new roster, for example because too few images are left.
         """
+        min_patients = self._settings.privacy.min_class_size
         review = self.check()
-        if reason := review.why_unusable(self._settings.privacy.min_class_size):
+        if reason := review.why_unusable(min_patients):
             raise RosterOutdated(reason, remedy="starting again with the current images")
         roster = review.roster
         if isinstance(roster.state, Trained) and self._update > roster.state.last_update:
-            roster.model_copy(update={"state": replace(roster.state, last_update=self._update)}).write(self._state)
-        return Permit(review.remaining, roster, splits)
+            self._save(roster._replace(state=replace(roster.state, last_update=self._update)))
+        images = without_untrained(review.remaining, min_patients) if learns else review.remaining
+        selections = {split: review.catalogue.select(images.subset(split)) for split in splits}
+        return Permit(images, roster, splits, selections, review.remaining)
 
     @contextmanager
     def sending(self, client: Client, permit: Permit) -> Iterator[None]:
@@ -150,11 +167,14 @@ class ConsentGuard:
         def check_and_record(message: Message | None) -> None:
             review = self.check()
             permit.require_valid(review)
-            with editing_record(self._state) as record:
-                if record.erasures != review.patients.erasures:
+            with editing_catalogue(self._state) as catalogue:
+                if catalogue.exclusions != review.catalogue.exclusions:
                     raise WorkOutdated("nothing is sent, as a patient was just erased", remedy="checking again")
-                if message:
-                    record_upload(record, message, review.remaining)
+                if isinstance(message, VectorInfo):
+                    permit.record(catalogue, message.sha256, dict.fromkeys(TRAINING_SPLITS, Use.TRAINING))
+                elif isinstance(message, EvaluationReport) and not message.refusal:
+                    sha256 = hashlib.sha256(message.SerializeToString(deterministic=True)).hexdigest()
+                    permit.record(catalogue, sha256, {"test" if len(permit.images.subset("test")) else "val": Use.TEST})
 
         with client.checking(check_and_record):
             yield
@@ -169,8 +189,8 @@ class ConsentGuard:
             vector: the SHA-256 of the hospital's own vector, which the personalisation may also use; "" if no such
                 vector is available.
         """
-        with editing_record(self._state) as record:
-            record.add_work(name, permit.images, {"train": Use.TRAINING, "test": Use.TEST}, vector)
+        with editing_catalogue(self._state) as catalogue:
+            permit.record(catalogue, name, {"train": Use.TRAINING, "test": Use.TEST}, vector)
 
     @contextmanager
     def training(self, permit: Permit) -> Iterator[Callable[[], None]]:
@@ -187,16 +207,15 @@ class ConsentGuard:
             nonlocal checked_at, review
             if time.monotonic() < checked_at + TRAINING_CHECK_SECONDS:
                 return
-            stored = Roster.read(self._state)
             try:
-                review = self._look_twice(stored)
+                review = self._look_twice()
             except StaleMount:
                 raise
             except (ConsentUnknown, ImagesChanged) as error:
                 logger.info("the training goes on, and consent is checked before it is sent: %s", error.message)
             else:
                 permit.require_valid(review)
-                self._apply(review, stored)
+                self._apply(review)
                 review = None
             checked_at = time.monotonic()
 
@@ -206,7 +225,7 @@ class ConsentGuard:
             # `_apply` deletes the checkpoints that used excluded images. Call it only now that training has stopped,
             # because a running training could write another checkpoint.
             if review:
-                self._apply(review, Roster.read(self._state))
+                self._apply(review)
             raise
 
     def check(self) -> Review:
@@ -215,9 +234,8 @@ class ConsentGuard:
         Raises:
             ImagesChanged: the data keep changing, probably because the hospital is exporting its images right now.
         """
-        stored = Roster.read(self._state)
-        review = self._look_twice(stored)
-        self._apply(review, stored)
+        review = self._look_twice()
+        self._apply(review)
         if review.read_error:
             raise review.read_error
         review.current.require_usable()
@@ -228,14 +246,14 @@ class ConsentGuard:
 
         That makes it safe to call while another agent process is using the state folder.
         """
-        review = self._look(Roster.read(self._state), read_only=True)
+        review = self._look(read_only=True)
         if review.read_error:
             raise review.read_error
         review.current.require_usable()
         return review
 
     def draw_up_roster(self, review: Review, listed: ImageDataset, assigned: ImageDataset) -> None:
-        """Write a new roster (the list of images that the agent works with), which replaces the old one.
+        """Replace the roster.
 
         Args:
             review: the result of the preceding consent check.
@@ -243,38 +261,36 @@ class ConsentGuard:
             assigned: those images of `listed` that belong to a split (train, val or test), with their split set.
         """
         splits = {record.image_refs: record.split for record in assigned}
-        current = {record.image_refs: sample for record, sample in list_records(review.current.records)}
+        current = {
+            record.image_refs: sample for record, sample, _ in list_records(review.export, review.current.records)
+        }
         samples = [current[record.image_refs]._replace(split=splits.get(record.image_refs, "")) for record in listed]
         earlier = Counter(sample.pixels for sample in review.roster.samples if sample.pixels)
-        if not review.roster.base:
-            self._adopt_state_folder(review, assigned)
-        elif earlier - Counter(sample.pixels for sample in samples):
-            # Some images that were used `earlier` are not in the new list, `samples`. Future consent checks cover only
-            # the new list, so treat the dropped images as if their patients had objected.
+        # Later checks cover only the new roster, so treat the images that it drops as if their patients had objected.
+        if earlier - Counter(sample.pixels for sample in samples) or self._may_lack_earlier_images(review):
             self._stop_repeats()
             self._delete_all_but(assigned)
-        self._save_history(review.history)
         training = assigned.subset("train")
-        Roster(
+        roster = review.roster._replace(
+            state=Roster().state,
             samples=_keep_training_order(samples, review.roster.samples),
-            unknown_files=review.roster.unknown_files,
-            stray_file_count=review.roster.stray_file_count,
             base=self._base.digest,
             settings=vector_settings_digest(self._settings),
-            data=review.roster.data,
             training_size=len(training),
-            training_classes=_large_classes(training, self._settings.privacy.min_class_size),
-        ).write(self._state)
+            training_classes=tuple(sorted(trainable_classes(training, self._settings.privacy.min_class_size))),
+            unread=frozenset(),
+        )
+        self._save(roster, is_whole=is_history_whole(review.export))
 
     # --- Reading the hospital's data
 
-    def _look_twice(self, stored: Roster) -> Review:
-        """Check that the images listed in `stored` are still in the data. If some are missing, wait and check again.
+    def _look_twice(self) -> Review:
+        """Check that the roster's images are still in the data. If some are missing, wait and check again.
 
         The hospital may just be emptying and refilling its image folder. Raise ImagesChanged if it looks that way:
         images are missing both times, and either they are different ones, or the total number of images is growing.
         """
-        review = self._look(stored)
+        review = self._look()
         if not (removals := review.removals):
             return review
         size = len(review.current)
@@ -282,7 +298,7 @@ class ConsentGuard:
         count = format_count(len(removals), self._base.classes.unit)
         logger.info("no longer listed as before: %s; looking again in %g s", count, SECOND_LOOK_SECONDS)
         self._wait_for_second_look()
-        review = self._look(stored)
+        review = self._look()
         is_filling = len(review.current) > (1 + MAX_USUAL_GROWTH) * size
         if review.removals and (review.removals != removals or is_filling):
             raise ImagesChanged(
@@ -298,21 +314,14 @@ class ConsentGuard:
         if self._stop.is_set():
             raise Interrupted("stopped while checking the images", remedy="start it again to go on")
 
-    def _look(self, stored: Roster, *, read_only: bool = False) -> Review:
+    def _look(self, *, read_only: bool = False) -> Review:
         settings = self._settings
         state = self._state
-        migrations.require_moved_filter(stored.data, self._data)
-        roster = stored.model_copy(update={"data": _describe(self._data)})
         review = review_images(
-            state,
-            roster,
-            self._data,
-            self._base,
-            update=self._update,
-            read_only=read_only,
-            on_batch=self._require_running,
+            state, self._data, self._base, update=self._update, read_only=read_only, on_batch=self._require_running
         )
-        review.patients.require_exclusions(state)
+        require_exclusions(state, review.catalogue)
+        roster = review.roster
         is_withdrawn = (roster.base, roster.vector) in state.ledger.vectors(withdrawn=True)
         has_work_to_lose = settings.training.enabled and roster.base == self._base.digest and not is_withdrawn
         is_suspicious = has_work_to_lose and not self._data.allow_fewer_images and review.loss(review.remaining)
@@ -320,52 +329,45 @@ class ConsentGuard:
         # unless new images make up for the loss: a hospital may routinely replace its oldest images with new ones.
         if is_suspicious:
             readable = replace(review.current, records=[record for record in review.current if record.pixels])
-            if loss := review.loss(assign_splits(readable, settings, self._base.recipe)):
+            if loss := review.loss(assign_splits(readable, settings, self._base.recipe, review.catalogue)):
                 raise loss
         return review
 
     # --- Acting on the result of a check
 
-    def _apply(self, review: Review, stored: Roster) -> None:
-        """Delete what was computed from the images that `review` found to be excluded or edited. Then save the changes.
-
-        `stored` is the list of images in use as it was before the check. `review.roster` replaces it on disk.
-        """
+    def _apply(self, review: Review) -> None:
+        """Delete what was computed from the images that are excluded or edited, and then save the roster."""
         state = self._state
         if review.outdates_work:
             self._stop_repeats()
         if review.removals:
             self._delete_all_but(review.remaining)
         excludes_training_image = any(sample.split in TRAINING_SPLITS for sample in review.excluded)
-        if excludes_training_image and (delete_trainings(state) or isinstance(stored.state, TrainingBegun)):
+        was_training = isinstance(review.catalogue.roster.state, TrainingBegun)
+        if excludes_training_image and (delete_trainings(state) or was_training):
             record_restart(state)
         if review.corrected_labels:
             Answers(state).note_corrected_labels(review.corrected_labels)
         if not (exists(state.manifest_marker) or is_image_folder(self._data.path)):
             with atomic_write(state.manifest_marker) as file:
                 file.write(b"While this file exists, the agent does not read its images without a manifest.\n")
-        with editing_record(state) as patients, review.files.serving_headers():
-            copies = identify_copies(review.current) if patients.exclusions else []
-            patients.add_patients([*review.listed, *copies])
-            if not review.read_error:
-                patients.note_absences(review.listed)
-        if stored.base and not review.read_error:
-            self._save_history(review.history)
-        if stored.base and review.roster != stored:
-            review.roster.write(state)
-        review.files.forget_others()
+        if review.roster.base:
+            self._save(review.roster, is_whole=bool(review.read_error) or is_history_whole(review.export))
+        review.export.files.forget_others()
         if review.excluded:
             self._log_exclusion(review)
         if review.overlapping:
             count = format_count(len(review.overlapping), self._base.classes.unit)
             logger.warning("taken out of the test split, as their patients turn out to be trained on: %s", count)
 
-    def _save_history(self, history: TrainingHistory) -> None:
-        stored = TrainingHistory.read(self._state)
-        if history != stored:
-            history.write(self._state)
-        if stored.whole and not history.whole:
-            logger.warning(UNRECOGNISED_IMAGES)
+    def _save(self, roster: Roster, *, is_whole: bool = True) -> None:
+        """Store the roster. If the history is not `is_whole` now, it never is again."""
+        with editing_catalogue(self._state) as catalogue:
+            if catalogue.history.whole and not is_whole:
+                logger.warning(UNRECOGNISED_IMAGES)
+            catalogue.roster = roster
+            catalogue.note(whole=catalogue.history.whole and is_whole, is_importing=False)
+        migrations.delete_old_records(self._state)
 
     def _stop_repeats(self) -> None:
         """Discard the uploads that await offline transfer, and forbid repeating any earlier evaluation report."""
@@ -382,33 +384,25 @@ class ConsentGuard:
         log_warnings(review.current)
         ledger = self._state.ledger
         has_uploads = ledger.active_vectors() or any(entry.what == EntryKind.EVALUATION for entry in ledger.entries())
-        erased = review.patients.erased_images(review.patients.erasures)
-        if all(erased.intersection(map(review.patients.digest, sample.pixels)) for sample in review.excluded):
+        erased = review.catalogue.erased_pixels()
+        if all(erased.intersection(sample.pixels) for sample in review.excluded):
             return
         if has_uploads:
             logger.warning(EARLIER_UPLOADS)
         if self._state.serves_personalised_model:
             logger.warning(MODEL_IN_USE)
 
-    def _adopt_state_folder(self, review: Review, assigned: ImageDataset) -> None:
-        """Delete cached images and evaluation results that may come from images which the hospital has since removed.
+    def _may_lack_earlier_images(self, review: Review) -> bool:
+        """Whether the agent has worked on images that no roster lists, and that the hospital may since have removed.
 
-        This is for a state folder that lacks its list of the images in use, for example after an upgrade or a restore.
-        Nothing is deleted if the training history or the image cache proves that all earlier images are still there.
-
-        Training checkpoints need no deleting here, because the trainer never resumes one with different images.
+        Checkpoints need no deleting then, because the trainer never resumes one with different images.
         """
-        state = self._state
-        records = review.current.records
-        if not state.ledger.entries() or review.history.last_samples(records):
-            return
-        if not review.history.images and migrations.has_cached_only(records, self._base.input, state.images):
-            return
-        logger.info(
-            "some earlier images may be gone, so the local report is deleted, and no earlier result is repeated"
-        )
-        self._stop_repeats()
-        self._delete_all_but(assigned)
+        if review.roster.base or not self._state.ledger.entries():
+            return False
+        if migrations.has_all_earlier_images(self._state, review.current.records, self._base.input, self._data.folder):
+            return False
+        logger.info("some earlier images may be gone, so the local report is deleted, and no result is repeated")
+        return True
 
 
 def may_write_spooled_work(settings: AgentSettings) -> bool:
@@ -420,19 +414,20 @@ def may_write_spooled_work(settings: AgentSettings) -> bool:
     both: the command's `settings`, and those that the agent saved in the roster.
     """
     state = StateFolder(settings.state)
-    roster = Roster.read(state)
     reason = "it is not known which images they have read"
     try:
         settings.require_known()
-        if roster.removed_settings:
-            reason = f"their images were chosen by data.{roster.removed_settings[0]}, which no longer exists"
+        catalogue = read_catalogue(state)
+        roster = catalogue.roster
+        if removed := migrations.find_removed_settings(roster.data):
+            reason = f"their images were chosen by data.{removed[0]}, which no longer exists"
         elif roster.base:
             base = BaseModelFolder.load(state.base(roster.base))
-            sources = [roster.nearest_data]
-            if settings.data and _describe(settings.data) != roster.data:
+            sources = [migrations.upgrade_settings(roster.data)]
+            if settings.data and describe_data(settings.data) != roster.data:
                 sources.append(settings.data)
-            PatientRecord.read(state).require_exclusions(state)
-            reviews = (review_images(state, roster, data, base, read_only=True) for data in sources)
+            require_exclusions(state, catalogue)
+            reviews = (review_images(state, data, base, read_only=True) for data in sources)
             if not any(review.outdates_work or review.read_error for review in reviews):
                 return True
             reason = "some of their images are excluded, edited or missing"
@@ -475,21 +470,8 @@ def _labels(images: ImageDataset) -> Counter[object]:
     return Counter((record.pixels, record.labels) for record in images if record.pixels)
 
 
-def _large_classes(images: ImageDataset, min_patients: int) -> tuple[str, ...]:
-    patients = defaultdict[str, set[object]](set)
-    for record in images:
-        for label in record.labels:
-            patients[label].add(record.patient)
-    return tuple(label for label in patients if len(patients[label]) >= min_patients)
-
-
 def log_warnings(images: ImageDataset) -> None:
     """Log the warnings from indexing the data, for example that two manifest rows disagree on an image's consent."""
     for note in images.notes:
         if isinstance(note, WarningNote):
             logger.warning("images: %s", note)
-
-
-def _describe(data: Data) -> dict[str, object]:
-    paths = {"path": data.path.absolute(), "root": data.root and data.root.absolute()}
-    return data.model_copy(update=paths).model_dump(mode="json", exclude_defaults=True)

@@ -1,48 +1,42 @@
-"""Finds the images that were excluded, edited or added since the agent chose the images that it works with.
+"""Reads an export, updates the catalogue, and compares the export with the roster.
 
-The list of the chosen images is the *roster*. This module compares it with the hospital's current data, and returns a
-`Review`. It deletes nothing: `guard` calls it, and acts on the result.
+The resulting `Review` says which images were excluded, edited or added. Nothing is deleted here: `guard` acts on it.
 
 Tests: tests/agent/participant/test_objections.py, tests/agent/participant/test_exports.py.
 """
 
-from collections.abc import Callable, Sequence, Set
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
-from functools import partial
-from typing import NamedTuple
+from functools import cached_property, partial
+from typing import Any, NamedTuple
 
 from agent import migrations
+from agent.catalogue.export import Export
+from agent.catalogue.roles import find_roles
+from agent.catalogue.roster import TRAINING_SPLITS, Roster, Sample
+from agent.catalogue.roster_state import Abandoned, Outdated, Untrained, after_check
+from agent.catalogue.samples import Listing, Matching, follow, list_records, match_samples
+from agent.catalogue.tables import Catalogue, Role
+from agent.catalogue_file import Inventory, editing_catalogue, read_catalogue, update_catalogue
 from agent.consent.errors import ConsentUnknown
 from agent.consent.mounts import require_current_mounts
-from agent.consent.roster import TRAINING_SPLITS, Roster
-from agent.consent.roster_state import Abandoned, Outdated, Untrained, after_check
-from agent.consent.samples import NO_PATIENT, Listing, Matching, Sample, follow, list_records, match_samples
 from agent.consent.unreadable_files import (
     find_read_error,
     find_stray_files,
     require_certain_exclusions,
     without_doubtful_stand_ins,
 )
-from agent.data.patient_recognition import Role
-from agent.data.patient_record import PatientRecord
-from agent.data.training_history import TrainingHistory
 from agent.settings import Data
 from agent.state_folder import StateFolder
-from datavector.artifacts.base_model import BaseModelFolder
-from datavector.data import (
-    MANIFEST_FILE,
-    ImageDataset,
-    ImageRecord,
-    SkipNote,
-    WarningNote,
-    is_image_folder,
-)
+from datavector.artifacts.base_model import BaseModelFolder, Input
+from datavector.data import MANIFEST_FILE, ImageDataset, ImageRecord, SkipNote, WarningNote, is_image_folder
 from datavector.data.image_identity import MAX_EXPORTS, DigestFiles, KnownFiles, short_digest
 from datavector.data.linked_patients import without_leaks
 from datavector.errors import DataError
 from datavector.labels import Classes
 from datavector.utils.console import format_count, format_list
-from datavector.utils.names import display_name
+from datavector.utils.names import display_name, normalize_name
 from datavector.utils.paths import exists, is_dir
 
 # If less than this fraction of the earlier training images is left, the agent suspects an unmounted drive.
@@ -81,15 +75,12 @@ class Pair(NamedTuple):
 
 @dataclass(frozen=True)
 class Review:
-    """The result of a consent check, which compares the roster (the list of images in use) with the hospital's data.
+    """The result of a consent check.
 
     Attributes:
-        roster: the roster without the samples (images or cases) that are now excluded.
-        history: which patients earlier trainings have used, under the IDs that the patients have now.
-        files: the cached digests and headers of the hospital's files.
-        patients: the record by which erased patients were left out.
-        listed: all images that the data list now, and that the settings allow the agent to use.
-        current: those, without erased patients'.
+        inventory: the export, with the catalogue. That still has the roster from before this check.
+        roster: the roster without the samples that are now excluded.
+        current: all images of the export that the agent may use.
         pairs: each sample that stays on the roster, with its match in `current`, in the roster's order.
         excluded: the samples that were on the roster, but are not in `current`.
         unpaired_count: the number of samples in `current` that are not on the roster.
@@ -97,11 +88,8 @@ class Review:
             allows; otherwise None.
     """
 
+    inventory: Inventory
     roster: Roster
-    history: TrainingHistory
-    files: KnownFiles
-    patients: PatientRecord
-    listed: Sequence[ImageRecord]
     current: ImageDataset
     pairs: Sequence[Pair]
     excluded: Sequence[Sample]
@@ -109,14 +97,17 @@ class Review:
     read_error: ConsentUnknown | None
 
     @property
+    def export(self) -> Export:
+        return self.inventory.export
+
+    @property
+    def catalogue(self) -> Catalogue:
+        return self.inventory.export.catalogue
+
+    @cached_property
     def remaining(self) -> ImageDataset:
         """The images that the agent goes on using. They keep their order and splits, with current paths and labels."""
         return without_leaks(replace(self.current, records=[pair.record for pair in self.pairs if pair.record.split]))
-
-    @property
-    def erased(self) -> list[ImageRecord]:
-        admitted = {*self.current.records}
-        return [record for record in self.listed if record not in admitted]
 
     @property
     def overlapping(self) -> list[Sample]:
@@ -136,9 +127,9 @@ class Review:
     @property
     def corrected_labels(self) -> str:
         """A digest of all label changes since the agent made its list of images to use; "" if there are none."""
-        pairs = [pair for pair in self.pairs if pair.is_relabelled]
-        digests = [digest for pair in pairs for digest in (*pair.before.pixels, pair.listing.sample.labels)]
-        return short_digest(*digests) if pairs else ""
+        records = [pair.record for pair in self.pairs if pair.is_relabelled]
+        digests = [digest for record in records for digest in (*record.pixels, short_digest(*record.labels))]
+        return short_digest(*digests) if records else ""
 
     @property
     def is_edited(self) -> bool:
@@ -186,7 +177,6 @@ class Review:
 
 def review_images(
     state: StateFolder,
-    roster: Roster,
     data: Data,
     base: BaseModelFolder,
     *,
@@ -194,108 +184,116 @@ def review_images(
     read_only: bool = False,
     on_batch: Callable[[], None] = lambda: None,
 ) -> Review:
-    """Index the hospital's data again, and compare them with `roster`, the list of images that the agent works with.
+    """Read the index, update the catalogue with it, and compare it with the roster.
 
     Args:
         update: the number of the aggregator's latest update; 0 if it is unknown.
-        read_only: do not save the digests of new files.
+        read_only: save neither the catalogue nor the digests of new files.
         on_batch: called after each batch of files is hashed. It may raise to stop the check.
     Raises:
         ConsentUnknown: the agent cannot tell which images it may still use. For example, the manifest is unreadable or
             gone, or a missing image may be in a file that cannot be read.
+        CatalogueLost
     """
-    files = KnownFiles.load(state.known_files, read_only=read_only)
     require_current_mounts(data)
+    _require_consent_columns(read_catalogue(state).roster.data, data)
+    files = KnownFiles.load(state.known_files, read_only=read_only)
     with files.serving_headers():
         digest_files = partial(files.digest_files, input=base.input, on_batch=on_batch)
-        current = read_index(state, data, base.classes, digest_files=digest_files)
-    current = current.identified(base.input, files, on_batch)
-    history = migrations.read_history(state, current.records, data.folder)
-    return _compare(roster, history, PatientRecord.read(state), current, files, data, update)
+        listed = read_index(state, data, base.classes, digest_files=digest_files)
+    listed = listed.identified(base.input, files, on_batch)
+    # Saved at once, so that an objection is remembered even if the check fails later on.
+    with nullcontext(read_catalogue(state)) if read_only else editing_catalogue(state) as catalogue:
+        inventory = update_catalogue(state, catalogue, listed, files, data.folder)
+    return _compare(state, inventory, data, base.input, update)
 
 
-def _compare(
-    roster: Roster,
-    history: TrainingHistory,
-    patients: PatientRecord,
-    listed: ImageDataset,
-    files: KnownFiles,
-    data: Data,
-    update: int,
-) -> Review:
-    with files.serving_headers():
-        current = patients.without_erased(listed)
+def _require_consent_columns(earlier: Mapping[str, Any], data: Data) -> None:
+    """Raise ConsentUnknown if no setting names a column by which the `earlier` settings have left images out."""
+    named = {*map(normalize_name, (*data.consent, *data.ignore_columns))}
+    if dropped := [repr(column) for column in earlier.get("consent", ()) if normalize_name(column) not in named]:
+        raise ConsentUnknown(
+            f"data.consent no longer names {format_list(dropped)}, by which patients could object",
+            remedy="put the entry back; if the column no longer matters, name it in data.ignore_columns",
+        )
+    if dropped := migrations.find_dropped_filter(earlier, data):
+        raise ConsentUnknown(
+            f"no setting reads {format_list(dropped)} any more, by which data.filter has left images out",
+            remedy="move the entry to data.consent if it records consent, or to data.select if it only chooses rows; "
+            "if the column no longer matters, name it in data.ignore_columns",
+        )
 
-    # 1. Match each sample of `roster` (the stored list of images in use) to an entry of the current data.
-    listings = _list_existing(current, files) if roster.base else []
-    roster = roster.model_copy(update=migrations.upgrade_samples(roster.samples, listings, files))
-    matching = match_samples(roster.samples, listings)
+
+def _compare(state: StateFolder, inventory: Inventory, data: Data, input: Input, update: int) -> Review:
+    export, current, _ = inventory
+    catalogue, files = export.catalogue, export.files
+    roster = catalogue.roster
+
+    # 1. Match each sample of the roster to a record of the export.
+    listings = list_records(export, [record for record in current if _exists(record, files)]) if roster.base else []
+    matching = match_samples(migrations.import_samples(state, catalogue, listings), listings)
     read_error = find_read_error(matching, files, data.max_corrupt)
     # An unreadable file that was rewritten may hold another image now, so its earlier image may have to count as
     # missing. With a `read_error`, there is no need to decide that yet, because nothing is uploaded.
     if not read_error:
-        matching = without_doubtful_stand_ins(matching, files, roster.unknown_files)
+        matching = without_doubtful_stand_ins(matching, files, catalogue)
+    # In a new export, a missing image may just have been renamed to a file that cannot be read.
     stray_files = find_stray_files(matching, files)
-    # `stray_files` are unreadable files that match no known image. A missing image may just have been renamed to one of
-    # these files, so do not assume too early that it has lost consent.
-    if stray_files and matching.missing and (matching.is_new_export or not any(matching.listings)):
+    is_new_export = matching.has_moved_files or roster.renewals != catalogue.history.renewals
+    if stray_files and matching.missing and (is_new_export or not any(matching.listings)):
         require_certain_exclusions(matching, stray_files, roster.stray_file_count)
 
-    # 2. Give each sample its current paths and patient ID, and keep patients who were trained on out of the test split.
-    history, recognition = history.follow(current.records)
-    trained_patients = {short_digest(record.group) for record in recognition.records(Role.TRAINED)}
-    pairs = _follow_samples(matching, trained_patients, roster.unread)
+    # 2. Give each sample its current paths, and keep patients who were trained on out of the test split.
+    pairs = _follow_samples(export, matching, current, input)
     if files.unknown:
         current = _with_stand_ins(current, [pair.record for pair in pairs])
 
-    # 3. Remove the excluded samples from the roster (the list of images in use).
+    # 3. Remove the excluded samples from the roster.
     excluded = matching.missing
-    current = _warn_of_kept_copies(current, excluded)
     if excluded:
         text = "Those that were used before count as excluded, without any patient's objection."
         notes = [WarningNote(f"{note} {text}") if isinstance(note, SkipNote) else note for note in current.notes]
-        current = replace(current, notes=notes)
+        current = replace(current, notes=[*notes, *_warn_of_kept_copies(listings, excluded)])
+        roster = _discount_erased(roster, excluded, pairs, catalogue)
     has_lost_training_image = any(sample.split in TRAINING_SPLITS for sample in excluded)
-    changes = {
-        **_discount_erased(roster, excluded, pairs, patients),
-        "state": after_check(roster.state, update, has_lost_training_image=has_lost_training_image),
-        "samples": tuple(pair.after for pair in pairs),
-        "unknown_files": frozenset(files.unknown.values()),
-        "stray_file_count": len(stray_files),
-    }
-    roster = roster.model_copy(update=changes)
-    unpaired_count = len(listings) - len(pairs)
-    return Review(
-        roster, history, files, patients, listed.records, current, pairs, excluded, unpaired_count, read_error
+    roster = roster._replace(
+        state=after_check(roster.state, update, has_lost_training_image=has_lost_training_image),
+        samples=tuple(pair.after for pair in pairs),
+        data=describe_data(data),
+        unknown_files=frozenset(map(catalogue.digest, files.unknown.values())),
+        stray_file_count=len(stray_files),
+        renewals=catalogue.history.renewals,
     )
+    return Review(inventory, roster, current, pairs, excluded, len(listings) - len(pairs), read_error)
 
 
-def _discount_erased(
-    roster: Roster, excluded: Sequence[Sample], pairs: Sequence[Pair], patients: PatientRecord
-) -> dict[str, object]:
-    """Return the changes by which erased patients do not count as a loss, since a person has confirmed that."""
-    images = patients.erased_images(patients.erasures)
+def describe_data(data: Data) -> dict[str, object]:
+    """Return the settings as the roster stores them."""
+    paths = {"path": data.path.absolute(), "root": data.root and data.root.absolute()}
+    return data.model_copy(update=paths).model_dump(mode="json", exclude_defaults=True)
+
+
+def _discount_erased(roster: Roster, excluded: Sequence[Sample], pairs: Sequence[Pair], catalogue: Catalogue) -> Roster:
+    """Return a roster for which erased patients are no loss, since a person has confirmed that."""
+    erased = catalogue.erased_pixels()
     missing = [sample for sample in excluded if sample.split == "train"]
-    count = sum(not images.isdisjoint(map(patients.digest, sample.pixels)) for sample in missing)
-    changes: dict[str, object] = {"training_size": roster.training_size - count}
+    count = sum(not erased.isdisjoint(sample.pixels) for sample in missing)
+    classes = roster.training_classes
     if count and count == len(missing):
         labels = {label for pair in pairs if pair.record.split == "train" for label in pair.record.labels}
-        changes["training_classes"] = tuple(label for label in roster.training_classes if label in labels)
-    return changes
+        classes = tuple(label for label in classes if label in labels)
+    return roster._replace(training_size=roster.training_size - count, training_classes=classes)
 
 
-def _warn_of_kept_copies(current: ImageDataset, excluded: Sequence[Sample]) -> ImageDataset:
-    """Return `current`, with a warning added if it still contains duplicates of the `excluded` images.
-
-    That happens if the hospital deletes a manifest row or a file, but overlooks a copy of the image.
-    """
+def _warn_of_kept_copies(listings: Sequence[Listing], excluded: Sequence[Sample]) -> list[WarningNote]:
+    """Warn if the hospital has deleted a manifest row or a file, but has overlooked a copy of the image."""
     gone = {sample.pixels for sample in excluded if sample.copies <= MAX_EXPORTS}
-    names = [display_name(record.path) for record in current if gone and record.pixels in gone]
+    names = [display_name(listing.record.path) for listing in listings if listing.sample.pixels in gone]
     text = (
         f"{format_count(len(names), 'copy', 'copies')} of what was excluded may still be used: {format_list(names)}. "
         "If the patient has objected, exclude those too. `datavector check --write-manifest` lists their files."
     )
-    return replace(current, notes=[*current.notes, WarningNote(text)]) if names else current
+    return [WarningNote(text)] if names else []
 
 
 def _with_stand_ins(current: ImageDataset, on_roster: Sequence[ImageRecord]) -> ImageDataset:
@@ -316,33 +314,32 @@ def _with_stand_ins(current: ImageDataset, on_roster: Sequence[ImageRecord]) -> 
     return replace(current, records=records)
 
 
-def _list_existing(images: ImageDataset, files: KnownFiles) -> list[Listing]:
-    return list_records([record for record in images if _exists(record, files)])
-
-
 def _exists(record: ImageRecord, files: KnownFiles) -> bool:
     """Whether all image files of `record` exist, readable or not. A broken symbolic link counts as missing."""
     images = zip(record.image_refs, record.ids, strict=True)
     return all(image.pixels or path in files.unreadable for (path, _), image in images)
 
 
-def _follow_samples(matching: Matching, trained: Set[str], unread: Set[str]) -> list[Pair]:
-    """Pair each stored sample with its match in the current data, and keep trained-on patients out of the test split.
+def _follow_samples(export: Export, matching: Matching, current: ImageDataset, input: Input) -> list[Pair]:
+    """Pair each sample with its listing, and keep trained-on patients out of the test split.
 
-    A test sample gets the split "" (unused) if its patient now has a training sample too, or is in `trained` (the
-    patients of earlier trainings). There are two exceptions: the stored samples already had that patient in both
-    splits, or they include no training sample at all, as at a hospital that only evaluates.
+    A test sample gets the split "" (unused) if its patient now has a training sample too, or was in an earlier
+    training. There are two exceptions: the roster already had that patient in both splits, or it has no training
+    sample at all, as at a hospital that only evaluates.
     """
     kept = matching.kept
     training_before = {sample.patient for sample in matching.samples if sample.split in TRAINING_SPLITS}
-    training_now = {listing.sample.patient for sample, listing in kept if sample.split in TRAINING_SPLITS}
-    only_evaluates = not training_before
-    untestable = set() if only_evaluates else (training_now | trained) - {NO_PATIENT}
+    untestable = {listing.record.patient for sample, listing in kept if sample.split in TRAINING_SPLITS}
+    if training_before:
+        tested = {listing.record.patient for sample, listing in kept if sample.split == "test"}
+        roles = find_roles(export.catalogue, (record for record in current if record.patient in tested))
+        untestable.update(patient for patient in roles if roles[patient] is Role.TRAINED)
     pairs = []
     for sample, listing in kept:
-        was_in_both = sample.patient != NO_PATIENT and sample.patient in training_before
-        overlaps = sample.split == "test" and listing.sample.patient in untestable and not was_in_both
-        after, record = follow(sample._replace(split="") if overlaps else sample, listing, unread)
+        was_in_both = sample.patient and sample.patient in training_before
+        is_trained = listing.record.group and listing.record.patient in untestable
+        overlaps = sample.split == "test" and is_trained and not was_in_both
+        after, record = follow(export, sample._replace(split="") if overlaps else sample, listing, input)
         pairs.append(Pair(sample, listing, after, record))
     return pairs
 
@@ -363,17 +360,12 @@ def find_loss(before: int, now: int, lost_classes: Sequence[str], unit: str) -> 
     )
 
 
-def read_index(
-    state: StateFolder, data: Data, classes: Classes, *, digest_files: DigestFiles | None = None
-) -> ImageDataset:
+def read_index(state: StateFolder, data: Data, classes: Classes, *, digest_files: DigestFiles) -> ImageDataset:
     """Index the images that the settings in `data` allow. Raise ConsentUnknown if the data cannot be indexed.
 
     Args:
-        digest_files: computes pixel digests, which are needed to find duplicates of objecting patients' images. The
-            default uses the digests cached in the state folder, and saves no new ones.
+        digest_files: computes pixel digests, which are needed to find duplicates of objecting patients' images.
     """
-    if data.consent and not digest_files:
-        digest_files = KnownFiles.load(state.known_files, read_only=True).digest_files
     options = replace(data.manifest_options(classes), digest_files=digest_files, defers_fault=True)
     try:
         if not (exists(state.manifest_marker) and is_dir(data.path)):

@@ -11,8 +11,9 @@ as before. If the file is new or was rewritten, only its name can identify it:
 from collections.abc import Iterator, Set
 from pathlib import Path
 
+from agent.catalogue.samples import Matching
+from agent.catalogue.tables import Catalogue
 from agent.consent.errors import ConsentUnknown
-from agent.consent.samples import Matching
 from datavector.data.image_identity import KnownFiles
 from datavector.errors import DataErrorCode
 from datavector.utils.console import format_count
@@ -32,7 +33,7 @@ def find_read_error(matching: Matching, files: KnownFiles, max_corrupt: float) -
     return _error(problem, paths[0])
 
 
-def without_doubtful_stand_ins(matching: Matching, files: KnownFiles, known_damage: Set[str]) -> Matching:
+def without_doubtful_stand_ins(matching: Matching, files: KnownFiles, catalogue: Catalogue) -> Matching:
     """Return `matching`, with an image marked as missing if its file is unreadable and may now hold another image.
 
     `matching` pairs the images in use with the hospital's current files. For an unreadable, rewritten file it relies on
@@ -42,13 +43,12 @@ def without_doubtful_stand_ins(matching: Matching, files: KnownFiles, known_dama
     Perhaps B was removed. Or perhaps A was removed, and B was renumbered to `1.dcm`. So A counts as missing too.
 
     `matching` is returned unchanged if no image is missing, or if the missing images' files are still intact on disk.
-
-    Args:
-        known_damage: `Roster.unknown_files`, the files that the last check could not read either.
     """
-    newly_unknown = {path for path, version in files.unknown.items() if version not in known_damage}
+    known_damage = catalogue.roster.unknown_files
+    newly_unknown = {path for path, version in files.unknown.items() if catalogue.digest(version) not in known_damage}
     stand_ins = {position for position, _ in _once_read(matching, newly_unknown)}
-    if stand_ins and not files.are_untouched({file for sample in matching.missing for file in sample.files}):
+    missing_files = {file for sample in matching.missing for file in sample.files}
+    if stand_ins and missing_files and missing_files.difference(map(catalogue.digest, files.untouched_files())):
         return matching.without(stand_ins)
     return matching
 

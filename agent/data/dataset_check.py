@@ -10,7 +10,7 @@ from typing import Unpack
 
 from rich.table import Table
 
-from agent.data.splits import all_for_testing, identify_without_erased, split_for_training
+from agent.data.splits import all_for_testing, split_for_training, take_inventory
 from agent.settings import Data
 from agent.state_folder import StateFolder
 from datavector.artifacts.base_model import DEFAULT_INPUT_PIXELS, BaseModelFolder, InputOptions
@@ -55,7 +55,7 @@ def run_check(
         table: the CSV report to write.
         summary_file: where to save a summary that the hospital can send to the consortium's coordinator. The summary is
             printed too. If this is given without `page`, the cost of training is not estimated.
-        state: the agent's state folder. Its training history keeps earlier training patients out of the test split.
+        state: the agent's state folder. Its catalogue leaves patients out, and keeps their splits.
         min_patients: the fewest patients that a class needs to be trained on (`privacy.min_class_size`).
         trains: False if the hospital only evaluates. All its images are then test images.
         is_for_agent: whether the settings are an agent's. The images then need patient IDs.
@@ -78,11 +78,13 @@ def run_check(
     files = KnownFiles.load(state.known_files, read_only=True) if state else KnownFiles()
 
     def split(images: ImageDataset) -> ImageDataset:
+        catalogue = None
         if state:
-            images = identify_without_erased(images, input_spec, state, files)
+            export, images, _ = take_inventory(images, input_spec, state, data.folder, files)
+            catalogue = export.catalogue
         if not trains:
             return all_for_testing(images)
-        return split_for_training(images.identified(input_spec, files), data, training.seed, recipe, state)
+        return split_for_training(images.identified(input_spec, files), data, training.seed, recipe, state, catalogue)
 
     result = check_dataset(
         data.path,

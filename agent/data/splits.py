@@ -2,19 +2,21 @@
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from pathlib import Path
 
-from agent.data.patient_recognition import group_by_patient
-from agent.data.patient_record import PatientRecord
-from agent.data.training_history import EMPTY, TrainingHistory
+from agent.catalogue.roles import find_roles, group_by_patient
+from agent.catalogue.tables import Catalogue, Role
+from agent.catalogue_file import Inventory, read_catalogue, read_history, require_exclusions, update_catalogue
 from agent.settings import AgentSettings, Data
 from agent.state_folder import StateFolder
 from datavector.artifacts.base_model import Input
 from datavector.artifacts.training_recipe import Recipe
 from datavector.data import ImageDataset, ImageRecord, sufficient_test_fraction
+from datavector.data.checks.class_counts import trainable_classes
 from datavector.data.image_identity import KnownFiles, short_digest
 from datavector.data.linked_patients import join_patients, restore_patients, without_leaks
 from datavector.utils.console import format_count
-from datavector.utils.paths import is_file
+from datavector.utils.paths import is_dir, is_file
 
 
 def is_evaluation_only(settings: AgentSettings) -> bool:
@@ -39,31 +41,50 @@ def digest_held_out(records: Sequence[ImageRecord]) -> str:
     return short_digest(*sorted(short_digest(*record.pixels, *record.labels) for record in held_out))
 
 
-def identify_without_erased(
-    images: ImageDataset, input: Input, state: StateFolder, files: KnownFiles | None = None
+def take_inventory(
+    images: ImageDataset, input: Input, state: StateFolder, folder: Path, files: KnownFiles | None = None
+) -> Inventory:
+    """Apply the catalogue to an index, as the agent would, for a command that saves nothing."""
+    catalogue = read_catalogue(state)
+    require_exclusions(state, catalogue)
+    files = files or KnownFiles.load(state.known_files, read_only=True)
+    return update_catalogue(state, catalogue, images.identified(input, files), files, folder)
+
+
+def without_untrained(images: ImageDataset, min_patients: int) -> ImageDataset:
+    """Leave out the training and validation patients who have no label that a training uses, unless that is all."""
+    training = images.subset("train", "val")
+    classes = trainable_classes(training, min_patients)
+    unused = {record.patient for record in training}
+    unused -= {record.patient for record in training if not classes.isdisjoint(record.labels)}
+    if not (unused and classes):
+        return images
+    records = [record for record in images if record.split == "test" or record.patient not in unused]
+    return replace(images, records=records)
+
+
+def has_trained(state: StateFolder) -> bool:
+    """Whether a training has begun here, or in the folder from whose backup this one is restored."""
+    return is_dir(state.training) or bool(read_history(state).trained and is_file(state.test_split_marker))
+
+
+def assign_splits(
+    images: ImageDataset, settings: AgentSettings, recipe: Recipe | None, catalogue: Catalogue
 ) -> ImageDataset:
-    """Add the digests by which splitting recognises earlier trainings' images, and leave out erased patients.
-
-    Nothing is saved.
-    """
-    patients = PatientRecord.read(state)
-    patients.require_exclusions(state)
-    return patients.without_erased(
-        images.identified(input, files or KnownFiles.load(state.known_files, read_only=True))
-    )
-
-
-def assign_splits(images: ImageDataset, settings: AgentSettings, recipe: Recipe | None) -> ImageDataset:
     """Assign each image to a split, by the agent's settings. If the hospital only evaluates, all are test images."""
     if is_evaluation_only(settings):
         return all_for_testing(images)
-    return split_for_training(
-        images, settings.require_data(), settings.training.seed, recipe, StateFolder(settings.state)
-    )
+    state = StateFolder(settings.state)
+    return split_for_training(images, settings.require_data(), settings.training.seed, recipe, state, catalogue)
 
 
 def split_for_training(
-    images: ImageDataset, data: Data, seed: int, recipe: Recipe | None, state: StateFolder | None = None
+    images: ImageDataset,
+    data: Data,
+    seed: int,
+    recipe: Recipe | None,
+    state: StateFolder | None = None,
+    catalogue: Catalogue | None = None,
 ) -> ImageDataset:
     """Assign the images to the training, validation and test splits.
 
@@ -74,10 +95,13 @@ def split_for_training(
     Args:
         images: the images, which must already have their pixel digests.
         recipe: the base model's training settings; None assumes those that a new base model would get.
-        state: the agent's state folder, with the history of earlier trainings; None if there is no such folder.
+        state, catalogue: the agent's, if there is one. The catalogue must be up to date with the images.
     """
-    history = TrainingHistory.read(state) if state else EMPTY
-    trained, held_out = history.find_splits(images.records, data.folder)
+    catalogue = catalogue or Catalogue()
+    history = catalogue.history
+    roles = find_roles(catalogue, images, data.folder)
+    trained = {record.image_refs[0] for record in images if roles[record.patient] > Role.HELD_OUT}
+    held_out = {record.image_refs[0] for record in images if roles[record.patient] is Role.HELD_OUT}
     images = without_leaks(images)  # first, so that the agent chooses a test split if none of the hospital's is left
 
     def was_trained_on(record: ImageRecord) -> bool:
@@ -118,7 +142,7 @@ def _with_twins_in_training(records: Sequence[ImageRecord]) -> Iterator[ImageRec
     Such a patient may be a training patient who was exported under a second ID.
     """
     trained = {pixels for record in records if record.split != "test" for pixels in record.pixels}
-    for patient in group_by_patient(records):
+    for patient in group_by_patient(records).values():
         is_twin = all(record.split == "test" and record.pixels and trained >= {*record.pixels} for record in patient)
         yield from (replace(record, split="train") if is_twin else record for record in patient)
 
@@ -133,7 +157,7 @@ def choose_test_fraction(images: ImageDataset, data: Data, recipe: Recipe | None
     train again.
     """
     first_fraction = 0.0
-    if state is not None and state.has_trained:
+    if state is not None and has_trained(state):
         try:
             first_fraction = float(state.test_split_marker.read_bytes())
         except FileNotFoundError:

@@ -15,8 +15,10 @@ from numpy.typing import NDArray
 from rich.table import Table
 from rich.text import Text
 
-from agent import migrations
-from agent.data.splits import assign_splits, identify_without_erased, is_test_split_independent
+from agent.catalogue.roles import find_roles
+from agent.catalogue.tables import Role
+from agent.catalogue_file import Inventory, is_history_whole
+from agent.data.splits import assign_splits, is_test_split_independent, take_inventory
 from agent.evaluation.baselines import run_baselines
 from agent.evaluation.comparison_tables import MODEL_KEYS, table_paths, write_tables
 from agent.evaluation.model_comparison import Comparison, Counterpart
@@ -88,7 +90,7 @@ def evaluate(
             print_line(f"warning: {note}")
     base = _find_base_model(state, model)
     selected, caveats = _select_images(
-        identify_without_erased(dataset, model.input, state), settings, base, use_all=use_all
+        take_inventory(dataset, model.input, state, data.folder), settings, base, use_all=use_all
     )
     if by and not any(record.subgroups for record in selected.records):
         raise UsageError(f"{data.path} has no columns for subgroups", remedy="give a manifest, or leave out --by")
@@ -183,23 +185,22 @@ def _add_baselines(
 
 
 def _select_images(
-    images: ImageDataset, settings: AgentSettings, base: BaseModelFolder | None, *, use_all: bool
+    inventory: Inventory, settings: AgentSettings, base: BaseModelFolder | None, *, use_all: bool
 ) -> tuple[ImageDataset, list[str]]:
     """Return the images to evaluate on, and warnings about any overlap with training data."""
-    with_splits = assign_splits(images, settings, base.recipe if base else None)
+    export, images, _ = inventory
+    with_splits = assign_splits(images, settings, base.recipe if base else None, export.catalogue)
     unit = images.classes.unit
-    folder = settings.require_data().folder
-    history, _ = migrations.read_history(StateFolder(settings.state), images.records, folder).follow(images.records)
     if use_all:
         overlap = len(images.subset("train", "val"))
         caveats = [f"{format_count(overlap, unit)} of these are for training, as the data say."] if overlap else []
-        trained, _ = history.find_splits(images.records, folder)
-        if trained:
+        roles = find_roles(export.catalogue, images, settings.require_data().folder)
+        if trained := [record for record in images if roles[record.patient] > Role.HELD_OUT]:
             caveats.append(f"This hospital has trained on {format_count(len(trained), unit)} of these.")
         return images, caveats
     if test := with_splits.subset("test"):
         print_line(f"evaluating on the test split, {len(test)} of {len(images)} {unit}s (--all takes every {unit})")
-        if history.whole:  # every earlier training is recorded
+        if is_history_whole(export):  # every earlier training is recorded
             return test, []
         return test, ["Some of them may have been used to train an earlier vector of this hospital."]
     validation = with_splits.subset("val")

@@ -8,8 +8,8 @@ import logging
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from agent.catalogue.roster import ALL_SPLITS
 from agent.consent.guard import ConsentGuard
-from agent.consent.roster import ALL_SPLITS
 from agent.data.training_history import has_complete_history
 from agent.identity import Identity
 from agent.participant.phases import Participating

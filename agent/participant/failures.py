@@ -11,8 +11,8 @@ from enum import Enum, auto
 from types import UnionType
 from typing import NamedTuple
 
+from agent.catalogue_file import PatientsUnknown
 from agent.consent.errors import ConsentUnknown, RosterOutdated, StaleMount, WorkOutdated
-from agent.data.patient_record import ErasureForgotten
 from datavector.errors import (
     AlreadyWithdrawn,
     BaseModelError,
@@ -140,7 +140,7 @@ RULES = (
     # The poll before the next attempt either brings the withdrawal, or has the agent repeat its rejoin.
     Rule(ANY,                   NotRejoined,                RETRY,      RETRY,      RETRY_BRIEFLY),
     Rule(ANY,                   Interrupted,                PAUSE,      PAUSE,      PAUSE),  # training.hours have ended
-    Rule(ANY,                   ErasureForgotten,           START_OVER, START_OVER, EXIT),  # it must stay up for `exec`
+    Rule(ANY,                   PatientsUnknown,            START_OVER, START_OVER, EXIT),  # it must stay up for `exec`
     Rule(ANY,                   RosterOutdated,             START_OVER, START_OVER, START_OVER),
     Rule(ANY,                   ImagesChanged,              RETRY,      RETRY,      RETRY),  # files are being rewritten
 
@@ -176,7 +176,7 @@ RULES = (
 # The errors in the first row only mean that images were excluded or changed. That is no failure, so the cause is "".
 CAUSES = (
     (WorkOutdated | RosterOutdated | ImagesChanged, ""),
-    (DataError | ErasureForgotten, Cause.IMAGES),
+    (DataError | PatientsUnknown, Cause.IMAGES),
     (DiskError, Cause.DISK),
     (GpuBusy, Cause.GPU),
     (AggregatorError, Cause.AGGREGATOR),

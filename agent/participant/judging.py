@@ -6,8 +6,8 @@ The aggregator offers a release for evaluation only once, so this task downloads
 import shutil
 from dataclasses import replace
 
+from agent.catalogue.roster import ALL_SPLITS
 from agent.consent.guard import ConsentGuard
-from agent.consent.roster import ALL_SPLITS
 from agent.releases.download import ReleaseDownload
 from agent.releases.judgements import is_judged, judge, mark_judged
 from agent.releases.revocation import held_releases

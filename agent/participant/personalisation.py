@@ -12,9 +12,9 @@ from typing import Literal
 
 from pydantic import BaseModel, ValidationError
 
+from agent.catalogue.roster import ALL_SPLITS
 from agent.consent.errors import WorkOutdated
 from agent.consent.guard import ConsentGuard
-from agent.consent.roster import ALL_SPLITS
 from agent.data.splits import is_test_split_independent
 from agent.data.training_history import delivered_vectors, has_complete_history
 from agent.participant.phases import Participating, Phase, StandingBy
@@ -220,7 +220,7 @@ def _fit(agent: Agent, phase: Participating, release: Path, own_model: OwnModel 
     ledger = agent.state.ledger
     decisions = ledger.decisions()
     ledger.require_consent(base.digest)
-    permit = guard.permit(ALL_SPLITS)
+    permit = guard.permit(ALL_SPLITS, learns=True)
 
     def require_valid() -> None:
         permit.require_valid(guard.check())

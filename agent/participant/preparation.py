@@ -11,10 +11,11 @@ from functools import partial
 
 from google.protobuf.json_format import MessageToDict
 
+from agent.catalogue.roster_state import TrainingBegun
+from agent.catalogue_file import read_history
 from agent.consent.changed_settings import describe_changed_settings
 from agent.consent.guard import ConsentGuard, log_warnings
 from agent.consent.mounts import warn_of_network_mount
-from agent.consent.roster_state import TrainingBegun
 from agent.data.training_history import has_foreign_vector
 from agent.patient.scheduling import follow_account
 from agent.runtime import Agent, last_policy
@@ -26,7 +27,7 @@ from agent.training.time_window import unknown_zone
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.errors import DataError, TryAgain, Unreachable
 from datavector.utils.fs import write_json
-from datavector.utils.paths import is_dir, is_file
+from datavector.utils.paths import is_dir
 from datavector.wire.v1.exchange_pb2 import PolicyInfo
 
 logger = logging.getLogger(__name__)
@@ -120,8 +121,8 @@ def preview_images(agent: Agent, base: BaseModelFolder, policy: PolicyInfo) -> t
 def adopt_images(agent: Agent, base: BaseModelFolder, policy: PolicyInfo, *, scans: bool) -> tuple[TrainingInputs, str]:
     """Check the patients' consent, and choose the images to train and evaluate on. Return them with a summary.
 
-    The agent either keeps the images that it has used so far, or switches to the hospital's current images and lists
-    them in `roster.json`.
+    The agent either keeps the images that it has used so far, or switches to the hospital's current images and draws
+    up a new roster.
 
     Args:
         scans: whether the agent will look for new images again later. Normally, current images that fail their checks
@@ -164,7 +165,7 @@ def find_current_policy(agent: Agent) -> tuple[PolicyInfo, str]:
       on how many images it was trained.
     """
     settings = agent.settings
-    is_restored = is_file(agent.state.training_history) and not is_dir(agent.state.training)
+    is_restored = read_history(agent.state).trained and not is_dir(agent.state.training)
     if is_restored:
         return preflight.check_aggregator(settings, agent.client)
     try:

@@ -13,12 +13,12 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 
+from agent.catalogue.roster import TRAINING_SPLITS
+from agent.catalogue.roster_state import Abandoned, Outdated
 from agent.consent.errors import RosterOutdated
 from agent.consent.guard import ConsentGuard, Permit
 from agent.consent.mounts import require_current_mounts
 from agent.consent.restarts import is_starved
-from agent.consent.roster import TRAINING_SPLITS
-from agent.consent.roster_state import Abandoned, Outdated
 from agent.data.splits import is_evaluation_only
 from agent.data.training_history import delivered_vectors
 from agent.evaluation.distance import EvaluationDeclined

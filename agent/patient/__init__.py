@@ -5,7 +5,7 @@ The *request* asks the aggregator to withdraw the uploads that may hold the pati
 
     erase, readmit, show    the commands
     answer                  what the data and the records say of an ID: a `finding`, and each `erasure_record`
-    exclusion               finds an erased patient in each export; `agent.data.patient_record` stores it
+    listing                 the data, as the catalogue sees them; `agent.catalogue` finds an erased patient in them
     request                 a request, as the ledger has it
     scheduling              sends the requests, and follows the aggregator's account of them
 """

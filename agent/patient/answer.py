@@ -1,36 +1,29 @@
 """What the data and the state folder say of a patient. Nothing here writes a file, or contacts the aggregator.
 
-Each answer rests on the `PatientRecord`. A *doubt* is a reason why that may not have all of a patient's uses.
+Each answer rests on the catalogue. A *doubt* is a reason why that may not have all of a patient's uses.
 
 Tests: tests/agent/participant/test_patient_show.py.
 """
 
 from collections import defaultdict
-from collections.abc import Iterable, Sequence, Set
+from collections.abc import Iterable, Set
 from dataclasses import dataclass, replace
 from enum import StrEnum
-from functools import cached_property
-from pathlib import Path
 
-from agent.consent.roster import Roster
-from agent.data.patient_record import Gap, PatientRecord, Use
-from agent.data.training_history import TrainingHistory, history_digests
+from agent.catalogue.roles import find_clue, id_clues
+from agent.catalogue.tables import Alias, Exclusion, Gap, Role, Use
+from agent.catalogue_file import forgotten_erasures, is_history_whole
 from agent.patient.erasure_record import UNLISTED, ErasureRecord, unlisted_uploads
-from agent.patient.exclusion import Exclusion
-from agent.patient.finding import Finding, Fit, Image
-from agent.patient.listing import ListedImage, Listing
+from agent.patient.finding import Finding, Fit
+from agent.patient.listing import Listing
 from agent.patient.request import UNKNOWN_ID, read_erasures
 from agent.settings import AgentSettings
 from agent.state_folder import StateFolder
 from agent.uploads import list_uploads
-from datavector.data import ImageRecord
-from datavector.data.image_identity import ANY_INPUT, KnownFiles
-from datavector.data.index.rows import NO_FILE
 from datavector.data.patient_identity import id_keys, indexed_forms
 from datavector.release.personalised import is_personalised
 from datavector.utils.paths import exists, glob
 
-ALL_SETS = -1  # as a mask of `PatientRecord.sets`
 SPELLING_USED = "another spelling of the ID was used"
 MAY_BE_MERGED = "other patients who were used left the data at the same time, and one may have got this ID in between"
 NO_EVIDENCE = "the agent has never seen this ID beside an image, so erase a former ID, or add --image FILE"
@@ -76,103 +69,111 @@ class Answer:
 
 
 class PatientLookup:
-    """Reads the records once, and then answers for any number of IDs.
-
-    Args:
-        listing: the data, if they have been read already.
+    """Reads the data and the records once, and then answers for any number of IDs.
 
     Attributes:
-        record: with the patients whom the data list now.
+        catalogue: up to date with the data, but not saved.
     """
 
-    def __init__(self, settings: AgentSettings, listing: Listing | None = None) -> None:
+    def __init__(self, settings: AgentSettings) -> None:
         self.state = state = StateFolder(settings.state)
         state.require_exists()
-        self.listing = listing = listing or Listing.read(settings)
         self.requests = read_erasures(state.ledger)
         self.uploads = list_uploads(state)
-        self.record = record = PatientRecord.read(state)  # last, since a running agent writes it first
-        self.export = record.add_patients([*listing.records, *listing.copies])
-        if not listing.error:
-            record.note_absences(listing.records)
-        self._history = listing.history or TrainingHistory.read(state)
+        self.listing = listing = Listing.read(settings)  # after the ledger, since an agent writes the catalogue first
+        self.export = export = listing.export
+        self.catalogue = catalogue = export.catalogue
+        self._joins = settings.require_data().join_similar_ids
         stored = {folder.name for folder in glob(state.personalised, "[!.]*") if is_personalised(folder.name)}
-        fit_times = dict.fromkeys(stored, "") | {work.name: work.time for work in record.works if work.is_fit}
+        fit_times = dict.fromkeys(stored, "") | {work.name: work.time for work in catalogue.works if work.is_fit}
         self._fits = [Fit(name, time, name in stored) for name, time in fit_times.items()]
         self._unrecorded = {upload.sha256 for upload in self.uploads} | stored
-        self._unrecorded -= {work.name for work in record.works}
+        self._unrecorded -= {work.name for work in catalogue.works}
         self._doubts = [*listing.doubts, *self._find_doubts()]
-        self._trained_earlier = self._history.trained_patients() if self._unrecorded or record.gaps else set()
+        self._masks = [int(selection.mask, 16) for selection in catalogue.selections]
         # Once IDs have changed, any upload may hold anyone. So may one with images that have no ID.
-        self._doubtful_sets = ALL_SETS if Gap.NEW_IDS in record.gaps else record.sets_with({record.digest("")})
-
-        self._owners = record.owners()
-        self._images = defaultdict[str, list[ListedImage]](list)
-        for image in listing.images:
-            self._images[record.digest(image.record.group)].append(image)
-        self._spellings = defaultdict[str, set[str]](set)
-        for digest, patient in record.patients.items():
-            for key in patient.spellings:
-                self._spellings[key].add(digest)
-        for name, keys in listing.left_out_spellings.items():
-            for key in keys:
-                self._spellings[record.digest(key)].add(record.digest(name))
-        self._exclusions = defaultdict[str, list[Exclusion]](list)
-        for exclusion in record.exclusions:
-            for digest in exclusion.named | exclusion.ids:
-                self._exclusions[digest].append(exclusion)
+        has_new_ids = Gap.NEW_IDS in catalogue.history.gaps
+        doubtful = {number for number, chosen in enumerate(catalogue.selections) if has_new_ids or chosen.lacks_ids}
+        self._possible = {*self._unrecorded, *catalogue.find_uses(doubtful)}
+        self._possible.update(work.name for work in catalogue.works if work.vector in self._unrecorded)
+        self._cached = {pixels for sample in catalogue.roster.samples for pixels in sample.pixels}
+        self._people = {person.id: person for person in export.people.values() if person.id}
+        self._unstored_ids = defaultdict[str, set[str]](set)  # by their keys: those that have only unused rows
+        for person in self._people.values():
+            for key in () if person.patients else export.keys_of(person):
+                self._unstored_ids[key].add(person.id)
         self._departures = self._find_departures()
 
     def _find_doubts(self) -> Iterable[str]:
-        record, state = self.record, self.state
-        has_uploaded = any(not work.is_fit for work in record.works)
+        catalogue, state = self.catalogue, self.state
+        has_uploaded = any(not work.is_fit for work in catalogue.works)
         if has_uploaded and not exists(state.ledger.path):
-            record.add_gap(Gap.LOST_UPLOADS)
-        yield from (GAPS[gap] for gap in record.gaps)
-        if has_uploaded and not Roster.read(state).base:
+            catalogue.add_gap(Gap.LOST_UPLOADS)
+        yield from (GAPS[gap] for gap in sorted(catalogue.history.gaps))
+        if has_uploaded and not (catalogue.roster.base and exists(state.known_files)):
             yield "the state folder was restored, and the agent has not worked since"
         if self._unrecorded:
             yield "the patients of some work were not recorded, or the record is lost"
-        if not self._history.whole:
+        if not is_history_whole(self.export):
             yield "the record of earlier trainings is incomplete, or their images cannot be recognised"
-        if record.digest("") in record.patients:
+        if any(selection.lacks_ids for selection in catalogue.selections):
             yield "images without a patient ID were used"
 
-    def _find_departures(self) -> dict[str, int]:
-        """Return, by time, the sets of the patients who then left the data without a trace or an erasure."""
-        departures = defaultdict[str, int](int)
-        for digest, time in self.record.absent.items():
-            patient = self.record.patients[digest]
-            has_trace = digest in self._images or not self.export.by_image.keys().isdisjoint(patient.images)
-            if not (has_trace or digest in self._exclusions):
-                departures[time] |= patient.sets
+    def _find_departures(self) -> dict[str, set[int]]:
+        """Return, by time, the selections of the patients who then left the data without a trace or an erasure."""
+        erased = self.catalogue.erased_patients()
+        departures = defaultdict[str, set[int]](set)
+        for alias in self.catalogue.aliases.values():
+            if alias.absent and alias.id not in self._people and erased.isdisjoint(alias.patients):
+                patients = {*alias.patients, *alias.former}
+                if self.export.by_pixels.keys().isdisjoint(self.export.pixels(patients)):
+                    departures[alias.absent] |= self._find_selections(patients)
         return departures
 
     def digests(self, patient: str) -> set[str]:
-        """Return the digests under which the record may have an ID."""
-        return {*map(self.record.digest, indexed_forms(patient))}
+        """Return the digests under which the catalogue may have an ID."""
+        return {*map(self.catalogue.digest, indexed_forms(patient))}
+
+    def keys(self, patient: str) -> set[str]:
+        return {*map(self.catalogue.digest, id_keys(patient, joins=self._joins))}
+
+    def aliases(self, ids: Set[str]) -> list[Alias]:
+        return [self.catalogue.aliases[id] for id in sorted(ids) if id in self.catalogue.aliases]
+
+    def patients(self, ids: Set[str]) -> set[int]:
+        """Return the patients whom these IDs stand for now."""
+        return {patient for alias in self.aliases(ids) for patient in alias.patients}
 
     def exclusions(self, patient: str) -> list[Exclusion]:
-        """Return the exclusions that were made for an ID, or have taken it in."""
-        digests = self.digests(patient)
-        return [*{id(exclusion): exclusion for key in digests for exclusion in self._exclusions.get(key, ())}.values()]
+        """Return the exclusions that were made for an ID, or have reached it."""
+        ids = self.digests(patient)
+        patients = self.patients(ids)
+        return [
+            exclusion
+            for exclusion in self.catalogue.exclusions
+            if ids & exclusion.named or patients & exclusion.patients
+        ]
 
     def answer(self, patient: str) -> Answer:
-        record = self.record
-        digests = self.digests(patient)
+        catalogue, export = self.catalogue, self.export
+        ids = self.digests(patient)
         exclusions = self.exclusions(patient)
-        similar = {digest for key in id_keys(patient) for digest in self._spellings.get(record.digest(key), ())}
-        pixels = self.find_pixels(digests).union(*(exclusion.images for exclusion in exclusions))
-        finding = self.find(digests, pixels)
-        others = [self.find({digest}, self.find_pixels({digest})) for digest in sorted(similar - digests)]
-        if not self._trained_earlier.isdisjoint(history_digests(indexed_forms(patient))):
+        erased_patients = set[int]().union(*(exclusion.patients for exclusion in exclusions))
+        own_patients = self.patients(ids).union(*(alias.former for alias in self.aliases(ids)))
+        finding = self.find(ids, erased_patients)
+        keys = self.keys(patient)
+        similar = export.ids(keys).union(*(self._unstored_ids.get(key, ()) for key in keys))
+        others = [self.find({id}) for id in sorted(similar - ids) if self._has_images(id)]
+        clues = (clue for form in indexed_forms(patient) for clue in id_clues(form))
+        if (self._unrecorded or catalogue.history.gaps) and find_clue(catalogue, clues) is Role.TRAINED:
             finding = replace(finding, uses=sorted({*finding.uses, Use.TRAINING}))
-        is_seen = bool(pixels or finding.uses) or any(image.file for image in finding.images)
+        has_images = export.numbers(own_patients | erased_patients) or any(image.file for image in finding.images)
+        is_seen = bool(has_images or finding.uses)
         doubts = [*self._doubts]
         if any(other.uses for other in others):
             doubts.append(SPELLING_USED)
-        absent = max(record.absent.get(digest, "") for digest in digests)
-        if not finding.images and self._departures.get(absent, 0) & ~record.sets_with(digests):
+        absent = max((alias.absent for alias in self.aliases(ids)), default="")
+        if not finding.images and self._departures.get(absent, set()) - self._find_selections(own_patients):
             doubts.append(MAY_BE_MERGED)
         if finding.uses:
             verdict = Verdict.USED
@@ -182,14 +183,14 @@ class PatientLookup:
             verdict = Verdict.NOT_USED if is_seen else Verdict.NEVER_SEEN
 
         names = {exclusion.erasure for exclusion in exclusions}
-        requests = [request for request in self.requests if request.name in names or digests & request.patients]
-        is_erased = any(digests & exclusion.ids for exclusion in exclusions)
-        erased_pixels = set[str]().union(*(exclusion.images for exclusion in exclusions))
-        is_passed_on = bool(exclusions and requests and not is_erased and pixels - erased_pixels)
-        erased = finding
+        requests = [request for request in self.requests if request.name in names or ids & request.patients]
+        is_erased = bool(self.patients(ids) & erased_patients)
+        has_other_images = export.pixels(own_patients) - export.pixels(erased_patients)
+        is_passed_on = bool(exclusions and requests and not is_erased and has_other_images)
+        erased, pixels = finding, export.pixels(own_patients | erased_patients)
         if is_passed_on:  # later work with this ID has used its new holder
-            pixels = erased_pixels
             erased = finding.before(max(request.requested for request in requests))
+            pixels = export.pixels(erased_patients)
         holders = [upload for upload in erased.uploads if upload.uses]
         obstacles = {
             NO_EVIDENCE: not (is_seen or (doubts and any(UNKNOWN_ID in request.options for request in requests))),
@@ -198,55 +199,40 @@ class PatientLookup:
             COPIES: bool(requests) and self._has_copies(pixels),
         }
         erasures = [ErasureRecord.of(request, erased, self.state, absent, obstacles) for request in requests]
-        forgotten = [request.name for request in record.forgotten(self.requests)]
+        forgotten = [request.name for request in forgotten_erasures(self.state, catalogue)]
         return Answer(patient, verdict, is_seen, is_erased, is_passed_on, doubts, finding, others, erasures, forgotten)
+
+    def _has_images(self, id: str) -> bool:
+        return id in self._people or any(
+            self.export.numbers(alias.patients + alias.former) for alias in self.aliases({id})
+        )
 
     def _has_copies(self, pixels: Set[str]) -> bool:
         """Whether the state folder may have one of these images decoded. Without any, each excluded image counts."""
         if not pixels:
-            return self.listing.has_removals
-        return any(image in self._cached and image in self._owners for image in pixels) and exists(self.state.images)
+            return bool(self.listing.review and self.listing.review.excluded)
+        return not self._cached.isdisjoint(pixels) and exists(self.state.images)
 
-    @cached_property
-    def _cached(self) -> set[str]:
-        return {*map(self.record.digest, self.listing.cached_pixels)}
+    def unused_pixels(self, ids: Set[str]) -> set[str]:
+        """Return the images of these IDs that the index leaves out, which no consent check has read."""
+        rows = (row for id in ids & self._people.keys() for row in self._people[id].rows if row.reason)
+        return {self.export.read_pixels(row, row.record.frame) for row in rows} - {""}
 
-    def find_pixels(self, digests: Set[str]) -> set[str]:
-        """Return the digests of all images of these IDs, with those that are left out, which no check has read."""
-        patients = self.record.patients
-        pixels = {image for digest in digests if digest in patients for image in patients[digest].images}
-        samples = (image.record for digest in digests for image in self._images.get(digest, ()))
-        return pixels | self.read_pixels([sample.path for sample in samples if not sample.ids])
+    def _find_selections(self, patients: Set[int]) -> set[int]:
+        images = sum(1 << number for number in self.export.numbers(patients))
+        return {number for number, mask in enumerate(self._masks) if mask & images}
 
-    def read_pixels(self, files: Sequence[Path]) -> set[str]:
-        """Return the digests of those of these files that can be read."""
-        unread = [ImageRecord(file, ()) for file in files if file != NO_FILE]
-        identified = KnownFiles().identify(unread, ANY_INPUT) if unread else ()
-        return {self.record.digest(image) for sample in identified for image in sample.pixels}
-
-    def known_pixels(self) -> set[str]:
-        """Return the digests of all images that the agent has seen, with an ID or without."""
-        without_id = map(self.record.digest, self._history.pixels() | self.listing.cached_pixels)
-        with_id = (image for patient in self.record.patients.values() for image in patient.images)
-        return {*without_id, *with_id, *self.export.by_image}
-
-    def owners(self, pixels: Set[str]) -> set[str]:
-        """Return the IDs under which one of these images was ever listed."""
-        return {owner for image in pixels for owner in self._owners.get(image, ())}
-
-    def find(self, digests: Set[str], pixels: Set[str]) -> Finding:
-        """An image is its pixels, so the patient is also held wherever an equal image had another ID."""
-        record = self.record
-        uses = record.uses_by_work(record.sets_with(digests | self.owners(pixels)))
-        possible = {*uses, *self._unrecorded, *record.uses_by_work(self._doubtful_sets)}
-        possible.update(work.name for work in record.works if work.vector in self._unrecorded)
+    def find(self, ids: Set[str], patients: Set[int] = frozenset()) -> Finding:
+        """Look up some IDs and patients as one. An image is its pixels, so whoever has an equal one counts too."""
+        export = self.export
+        patients = self.patients(ids).union(patients, *(alias.former for alias in self.aliases(ids)))
+        patients.update(*map(export.holders, export.pixels(patients) | self.unused_pixels(ids)))
+        uses = self.catalogue.find_uses(self._find_selections(patients))
+        possible = self._possible.union(uses)
         uploads = [replace(item, uses=uses.get(item.sha256, ())) for item in self.uploads if item.sha256 in possible]
         fits = [replace(fit, uses=uses.get(fit.name, ())) for fit in self._fits if fit.name in possible]
         images = [
-            Image("" if path == NO_FILE else str(path), frame, image.is_admitted, image.status)
-            for digest in sorted(digests)
-            for image in self._images.get(digest, ())
-            for path, frame in image.record.image_refs
+            image for id in sorted(ids & self._people.keys()) for image in self.listing.describe(self._people[id])
         ]
-        # The uses come from the record, since a ledger may have lost its last upload unnoticed.
+        # The uses come from the catalogue, since a ledger may have lost its last upload unnoticed.
         return Finding(images, sorted({use for work_uses in uses.values() for use in work_uses}), uploads, fits)

@@ -27,7 +27,7 @@ def describe_consequences(settings: AgentSettings, plan: Plan) -> Iterator[str]:
     patients = format_count(len(plan.order.patients), "patient")
     yield f"This excludes {patients} with {format_count(plan.image_count, 'image')}, whatever later exports say."
     named = set[str]().union(*map(plan.lookup.digests, plan.order.patients))
-    if others := sorted(person.records[0].group for person in plan.people if person.id and person.id not in named):
+    if others := sorted(person.name for person in plan.people if person.id and person.id not in named):
         yield printable(f"These IDs have one of the images or a similar spelling, and go too: {', '.join(others)}")
     if any(answer.is_passed_on for answer in plan.answers):
         yield "An ID was erased before, but is SOMEBODY ELSE'S by now. This erases its new holder."
@@ -86,10 +86,8 @@ def _describe_withdrawal(settings: AgentSettings, plan: Plan) -> Iterator[str]:
 def _find_hindrance(settings: AgentSettings, plan: Plan) -> str:
     """Return why this hospital cannot train again, to follow the word "as"; empty if it can."""
     listing = plan.lookup.listing
-    erased = {record for person in plan.people for record in person.records}
-    erased.update(image.record for image in listing.images if not image.is_admitted)
     if not settings.training.enabled:
         return "training.enabled is false"
     if listing.error:
         return "long as its data cannot be read"
-    return "" if listing.can_train(settings, erased) else "too few images remain to train on"
+    return "" if listing.can_train(settings, plan.people) else "too few images remain to train on"

@@ -7,13 +7,12 @@ import shutil
 from collections.abc import Callable
 from contextlib import suppress
 
+from agent.catalogue_file import locked_catalogue, write_catalogue
 from agent.consent.deletion import delete_reports, delete_trainings
-from agent.data.patient_record import locked_record
 from agent.identity import RENAMING_GUIDE, has_other_name
 from agent.patient.answer import PatientLookup
 from agent.patient.consequences import describe_consequences
 from agent.patient.erasure_record import describe_other_date
-from agent.patient.listing import Listing
 from agent.patient.plan import Order, Plan
 from agent.patient.request import UNKNOWN_ID, ErasureRequest, read_erasures
 from agent.patient.scheduling import catch_up, send_withdrawals
@@ -43,15 +42,16 @@ def erase_patients(settings: AgentSettings, order: Order, is_confirmed: Callable
     settings.require_data()
     # 1. Say what the erasure would cost, and ask whether to go on.
     account = _ask_for_account(settings, state)
-    listing = Listing.read(settings)
-    plan = Plan(PatientLookup(settings, listing), order, account)
+    plan = Plan(PatientLookup(settings), order, account)
     if not is_confirmed("\n".join(describe_consequences(settings, plan))):
         print_line("nothing was recorded")
         return
     # 2. Record it, the exclusions first. A running agent may have sent more while the person was reading.
-    with locked_record(state):
-        plan = Plan(PatientLookup(settings, listing), order, account)
-        with_reserve(state.root, lambda: plan.lookup.record.write(state))
+    with locked_catalogue(state):
+        plan = Plan(PatientLookup(settings), order, account)
+        listing = plan.lookup.listing
+        if listing.stored:  # a lost catalogue holds up no withdrawal, and keeps the agent from all images
+            with_reserve(state.root, lambda: write_catalogue(state, plan.lookup.catalogue))
         for request in plan.requests:
             if request.models:
                 state.last_fit.unlink(missing_ok=True)

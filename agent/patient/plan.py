@@ -6,15 +6,15 @@ from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
 
-from agent.data.patient_record import Gap
+from agent.catalogue.export import Person
+from agent.catalogue.tables import Exclusion
+from agent.catalogue_file import forgotten_erasures
 from agent.patient.answer import SPELLING_USED, Answer, PatientLookup
 from agent.patient.erasure_record import unlisted_uploads
-from agent.patient.exclusion import Exclusion, Person
 from agent.patient.request import NO_DATE, OTHER_PERSON, UNKNOWN_ID, ErasureRequest
 from agent.patient.scheduling import own_bases, unknown_uploads
 from agent.transport.disclosure_ledger import timestamp
 from agent.uploads import Upload
-from datavector.data.patient_identity import id_keys
 from datavector.errors import DataError, UsageError
 from datavector.wire.v1.exchange_pb2 import Account
 
@@ -41,7 +41,7 @@ class Order:
 
 
 class Plan:
-    """Adds an order's exclusions to the lookup's record, which the caller may write.
+    """Adds an order's exclusions to the lookup's catalogue, which the caller may write.
 
     Attributes:
         requests: those to record: the patients' open ones, and a new one unless those cover everything.
@@ -88,10 +88,10 @@ class Plan:
             if order.within is not None:
                 request.shorten(order.within, account.now)
             request.options.update(order.options)
-            lookup.record.erasures.add(request.name)
+            lookup.catalogue.note(erasures=lookup.catalogue.history.erasures | {request.name})
 
     def _find_repeated(self) -> ErasureRequest | None:
-        forgotten = {request.name: request for request in self.lookup.record.forgotten(self.lookup.requests)}
+        forgotten = {request.name: request for request in forgotten_erasures(self.lookup.state, self.lookup.catalogue)}
         if self.order.repeats and self.order.repeats not in forgotten:
             remedy = f"give one of {', '.join(forgotten)}" if forgotten else "leave --repeat out"
             raise UsageError(f"the agent has not forgotten an erasure called {self.order.repeats!r}", remedy=remedy)
@@ -101,18 +101,18 @@ class Plan:
         """Exclude a patient, and return the uploads that must be withdrawn for them."""
         lookup, order = self.lookup, self.order
         exclusion = self._build_exclusion(answer.id)
-        self.people |= lookup.export.find(exclusion)
-        self.image_count += len(exclusion.images)
+        self.people |= lookup.export.listed(exclusion.patients)
+        self.image_count += len(lookup.export.pixels(exclusion.patients))
         is_new = self._is_new(answer, exclusion)
         if is_new:
             self._request.patients |= exclusion.named
-            lookup.record.exclusions.append(exclusion)
+            lookup.catalogue.exclusions.append(exclusion)
         is_doubtful = any(doubt != SPELLING_USED for doubt in answer.doubts)
         is_accepted = UNKNOWN_ID in order.options and bool(is_doubtful or order.repeats)
         if not (answer.is_seen or order.images or is_accepted):
             self.unseen.append(number)
             return []
-        findings = [lookup.find(exclusion.ids | exclusion.named, exclusion.images)]
+        findings = [lookup.find(exclusion.named, exclusion.patients)]
         findings += [] if OTHER_PERSON in order.options else answer.other_spellings
         # An earlier request has listed whatever might hold the patient, and later uploads were made without them.
         is_first = is_new and not order.repeats
@@ -129,45 +129,30 @@ class Plan:
         has_new_option = UNKNOWN_ID in self.order.options and UNKNOWN_ID not in options
         recorded = {request.name for request in self.lookup.requests}  # a killed command may have left no request
         is_covered = any(
-            earlier.erasure in recorded
-            and earlier.ids & exclusion.named
-            and earlier.images >= exclusion.images
-            and earlier.spellings >= exclusion.spellings
+            earlier.erasure in recorded and earlier.patients >= exclusion.patients and earlier.joins >= exclusion.joins
             for earlier in self.lookup.exclusions(answer.id)
         )
         return bool(self.order.repeats) or has_new_option or not is_covered
 
     def _build_exclusion(self, patient: str) -> Exclusion:
-        """Begin with the ID's images, and those of its former IDs. After new IDs, some of these may be others'."""
-        lookup, record = self.lookup, self.lookup.record
+        """Begin with the ID's patients, and with those who have left the data and had one of their images."""
+        lookup, export = self.lookup, self.lookup.export
         named = lookup.digests(patient)
-        given = self._read_images()
-        images = lookup.find_pixels(named) | given
-        shared = (image for image in images if lookup.owners({image}) - named)
-        images -= {*filter(lookup.export.has_one_colour, shared)}
-        former = lookup.owners(images) & record.absent.keys()
-        images |= lookup.find_pixels(former)
-        if Gap.NEW_IDS in record.gaps:
-            former = set()
-            if listed := lookup.export.named(named):
-                listed_images = {image for person in listed for image in person.images}
-                images = {image for image in images if image in listed_images or image not in lookup.export.by_image}
-        spellings = {*map(record.digest, id_keys(patient))}
-        spellings.update(*(record.patients[digest].spellings for digest in named & record.patients.keys()))
-        return Exclusion(
-            erasure=self._request.name,
-            named=named,
-            ids=named | former,
-            spellings=set() if OTHER_PERSON in self.order.options else spellings,
-            images=images | given,
-        )
+        patients = export.enrol(named, lookup.keys(patient), lookup.unused_pixels(named) | self._read_images())
+        for pixels in export.pixels(patients):
+            former = {holder for holder in export.holders(pixels) - patients if not export.listed([holder])}
+            if former and not export.has_one_colour(pixels):
+                patients |= former
+        joins = OTHER_PERSON not in self.order.options
+        return Exclusion(self._request.name, frozenset(named), export.reach(patients, joins=joins), joins)
 
     def _read_images(self) -> set[str]:
+        export = self.lookup.export
         images = set[str]()
         for number, file in enumerate(self.order.images, 1):
-            pixels = self.lookup.read_pixels([file])
-            if not (pixels and pixels <= self.lookup.known_pixels()):
+            pixels = export.catalogue.digest(export.files.read_pixels(file))
+            if not (pixels in export.by_pixels or export.holders(pixels)):
                 problem = "was never in the data" if pixels else "cannot be read"
                 raise DataError(f"image {number} of --image {problem}", remedy="give a file as it was exported")
-            images |= pixels
+            images.add(pixels)
         return images

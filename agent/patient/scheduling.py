@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from datetime import datetime, timedelta
 
-from agent.data.patient_record import record_lost_uploads
+from agent.catalogue_file import record_lost_uploads
 from agent.identity import has_other_name, record_withdrawn
 from agent.patient.request import ErasureRequest, read_erasures
 from agent.releases.personalised_folder import PersonalisedFolder

@@ -6,11 +6,14 @@ from collections.abc import Iterator, Sequence
 from contextlib import redirect_stdout
 from dataclasses import asdict
 
+from agent.catalogue_file import locked_catalogue, read_catalogue, write_catalogue
+from agent.migrations import has_old_records
 from agent.patient.answer import Answer, PatientLookup, Verdict
 from agent.patient.finding import Finding
 from agent.settings import AgentSettings
 from agent.uploads import describe_withdrawal
-from datavector.errors import UsageError
+from datavector.errors import DataVectorError, UsageError
+from datavector.utils.console import print_line
 from datavector.utils.log import printable
 
 HEADLINES = {
@@ -37,12 +40,29 @@ def show_patients(settings: AgentSettings, patients: Sequence[str], *, as_json: 
     settings.require_data()
     with redirect_stdout(sys.stderr):  # the log's warnings must not get into the JSON
         lookup = PatientLookup(settings)
+        if lookup.export.has_new_alias:
+            _record_aliases(lookup)
     for patient in patients:
         answer = lookup.answer(patient)
         if as_json:
             print(json.dumps(asdict(answer) | {"next_steps": [*_next_steps(answer)], "not_covered": NOT_COVERED}))
         else:
             print(*map(printable, _describe(answer)), sep="\n")
+
+
+def _record_aliases(lookup: PatientLookup) -> None:
+    """Save that an ID has another patient's images, since their rows may be gone before the agent looks."""
+    state = lookup.state
+    review = lookup.listing.review
+    # Looking must neither close the way back to an earlier version, nor record data that are not the agent's.
+    if has_old_records(state) or not review or review.roster.data != review.catalogue.roster.data:
+        return
+    try:
+        with locked_catalogue(state):
+            if read_catalogue(state) == lookup.listing.stored:  # otherwise the agent has just looked
+                write_catalogue(state, lookup.catalogue)
+    except (DataVectorError, OSError) as error:
+        print_line(f"warning: a changed ID cannot be recorded, so keep its rows until the agent has run: {error}")
 
 
 def _describe(answer: Answer) -> Iterator[str]:

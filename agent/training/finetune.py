@@ -10,9 +10,9 @@ A vector's "announcement" (`VectorInfo`) is its metadata: digest, image counts a
 the same hospital's vectors with lower sequence numbers.
 """
 
+import json
 import logging
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from copy import copy
 from dataclasses import dataclass, replace
 from functools import partial
@@ -23,9 +23,14 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 from google.protobuf.json_format import MessageToDict
 
+from agent.catalogue.roles import record_role
+from agent.catalogue.roster import ALL_SPLITS, TRAINING_SPLITS
+from agent.catalogue.roster_state import Trained, TrainingBegun
+from agent.catalogue.tables import Role
+from agent.catalogue_file import editing_catalogue, read_catalogue, read_history
+from agent.consent.guard import vector_settings_digest
 from agent.consent.restarts import reset_restarts
-from agent.consent.roster import ALL_SPLITS, record_training, record_vector
-from agent.data.training_history import TrainingHistory
+from agent.data.training_history import after_training
 from agent.identity import read_vector_secret
 from agent.patient.request import is_listed
 from agent.runtime import Agent
@@ -42,12 +47,13 @@ from datavector.data import (
     describe_training_minimum,
     report_decode_failures,
 )
+from datavector.data.image_identity import short_digest
 from datavector.errors import DataError, DataErrorCode, DataVectorError, Interrupted, Replaced
 from datavector.evaluation.patient_counts import PatientIndex
 from datavector.labels import MIN_TRAINING_IMAGES, count_labels, keep_classes
 from datavector.training.disk_usage import RESULT_FILE
 from datavector.utils.console import format_count, format_list, progress
-from datavector.utils.fs import write_json
+from datavector.utils.fs import sha256_file, write_json
 from datavector.utils.paths import glob, is_file
 from datavector.wire.v1.exchange_pb2 import PolicyInfo, Training, VectorInfo
 
@@ -57,6 +63,8 @@ if TYPE_CHECKING:
     from datavector.training.trainer import EpochReport
 
 logger = logging.getLogger(__name__)
+
+SUPPRESSED = "not training on %s: fewer than %d patients (privacy.min_class_size), whom the vector could reveal"
 
 
 @dataclass(frozen=True)
@@ -89,80 +97,98 @@ class TrainedVector(NamedTuple):
 def build_first_vector(agent: Agent, inputs: TrainingInputs) -> VectorInfo:
     """Fine-tune from the base model. An interrupted training is resumed, and a finished one is reused.
 
-    Write the vector, its metadata, the own model and the training history to the state folder, and return the metadata.
+    Write the vector, its metadata and the own model to the state folder, record them, and return the metadata.
 
     Raises:
         Interrupted: the agent is stopped, or there is something to train outside `training.hours`.
     """
-    previous = agent.state.read_announcement()
-    agent.state.ledger.require_consent(inputs.base.digest)
-    announcement = _build_announcement(agent, inputs, _train_with_safe_seed(agent, inputs, previous), previous)
-    _record_first_vector(agent, inputs, announcement, previous)
-    return announcement
+    state = agent.state
+    previous = state.read_announcement()
+    state.ledger.require_consent(inputs.base.digest)
+    run = _digest_run(agent, inputs)
+    if _is_finished(state, inputs.base, previous):
+        with editing_catalogue(state) as catalogue:
+            catalogue.note(run=run)  # a migrated catalogue lacks it
+        logger.info("nothing to train: reusing the finished training")
+        return previous
+    vector = _build_announcement(agent, inputs, _train_with_safe_seed(agent, inputs, run, previous), previous)
+    # First the catalogue, so that a crash cannot leave a vector ready for upload whose patients are unrecorded.
+    with editing_catalogue(state) as catalogue:
+        folder = agent.settings.require_data().folder
+        record_role(catalogue, inputs.images.subset(*TRAINING_SPLITS).records, Role.TRAINED, folder)
+        record_role(catalogue, inputs.images.subset("test").records, Role.HELD_OUT, folder)
+        catalogue.history = after_training(catalogue.history, state, inputs.policy, vector, previous.sha256)
+    write_json(state.announcement, MessageToDict(vector))
+    with editing_catalogue(state) as catalogue:
+        if catalogue.roster.base and catalogue.roster.vector != vector.sha256:
+            catalogue.roster = catalogue.roster._replace(state=Trained(vector.sha256))
+    return vector
 
 
-def _train_with_safe_seed(agent: Agent, inputs: TrainingInputs, previous: VectorInfo) -> TrainedVector:
-    """Run `train_and_subtract`, with a new seed if the result will replace a vector that was already uploaded.
+def _digest_run(agent: Agent, inputs: TrainingInputs) -> str:
+    """Return a digest of all that decides a first vector's weights, apart from the seed's offset."""
+    records = inputs.images.subset(*TRAINING_SPLITS)
+    parts = (
+        part for record in records for part in (record.split, *record.labels, *(image.key for image in record.ids))
+    )
+    return short_digest(inputs.base.digest, vector_settings_digest(agent.settings), *parts)
 
-    With the old seed, a small change to the data would give almost the same vector. Someone who subtracts the releases
+
+def _is_finished(state: StateFolder, base: BaseModelFolder, vector: VectorInfo) -> bool:
+    """Whether the roster's training has given this vector, and its files are intact."""
+    roster = read_catalogue(state).roster
+    if not (
+        isinstance(roster.state, Trained) and roster.vector == vector.sha256 and state.find_own_model(base, vector)
+    ):
+        return False
+    try:
+        weights_sha256 = json.loads((state.training / RESULT_FILE).read_bytes())["weights_sha256"]
+        return (sha256_file(state.vector), sha256_file(state.tuned_weights)) == (vector.sha256, weights_sha256)
+    except OSError, ValueError, KeyError, TypeError:
+        return False
+
+
+def _train_with_safe_seed(agent: Agent, inputs: TrainingInputs, run: str, previous: VectorInfo) -> TrainedVector:
+    """Record a training's images and seed, and run it. A seed whose vector was sent may only give that vector again.
+
+    With the same seed, a small change to the data would give almost the same vector. Someone who subtracts the releases
     before and after the replacement would see almost nothing of this hospital. The difference could then expose the new
     vector of another hospital.
 
     Args:
         previous: the metadata of the agent's vector from before this training; empty if there is none.
     """
-    from datavector.training.train import OtherResult
-
     state = agent.state
-    seed = agent.settings.training.seed
-    history = TrainingHistory.read(state)
+    history = read_history(state)
     # Those of other base models count too: one that differs only in its name or noise gives the same weights.
-    sent = [sha256 for _, sha256 in state.ledger.vectors()]
-    was_sent = previous.sha256 in sent
-    sent += filter(None, [inputs.policy.last_vector.sha256])
-    last_sha256 = previous.sha256 or (sent[-1] if sent else "0")
-    new_offset = int(last_sha256[:7], 16)
-    # 1. Try the previous seed, which reproduces the previous vector if nothing has changed. If that vector was uploaded
-    # and the images or settings have changed since, `train_and_subtract` raises OtherResult, which leads to step 2.
-    with suppress(OtherResult):
-        trained = train_and_subtract(agent, inputs, state, seed + history.seed, overwrite=not was_sent)
-        # OtherResult is not raised if the agent has lost its previous training, or the secret of its noise. The same
-        # weights must not leave with other noise either, because the mean of both vectors would have less of it.
-        replaces_sent_vector = (was_sent or not previous.sha256) and bool(sent) and trained.sha256 not in sent
-        needs_new_seed = replaces_sent_vector and history.seed != new_offset
-        # Also use a new seed if a patient's erasure request names this exact vector (`is_listed`), because such a
-        # vector must not be uploaded again.
-        if not (needs_new_seed or is_listed(state.ledger, inputs.base.digest, trained.sha256)):
+    sent = [*(sha256 for _, sha256 in state.ledger.vectors()), *filter(None, [inputs.policy.last_vector.sha256])]
+    new_seed = int((previous.sha256 or (sent[-1] if sent else "0"))[:7], 16)
+    is_spent = (previous.sha256 in sent if previous.sha256 else bool(sent)) and history.seed != new_seed
+
+    def train(seed: int) -> TrainedVector:
+        with editing_catalogue(state) as catalogue:
+            catalogue.note(run=run, seed=seed)
+        return train_and_subtract(agent, inputs, state, agent.settings.training.seed + seed)
+
+    if not is_spent:
+        return train(history.seed)
+    # Only a training shows whether it repeats itself: a GPU may not, and the secret of the noise may be lost. A vector
+    # that an erasure lists must not be sent again.
+    is_current = history.trained in ("", previous.sha256) or not previous.sha256
+    if is_current and history.run in ("", run) and not is_listed(state.ledger, inputs.base.digest, history.trained):
+        trained = train(history.seed)
+        if trained.sha256 in sent and not is_listed(state.ledger, inputs.base.digest, trained.sha256):
             return trained
-    # 2. Train with a new seed. Save the seed first, so that an interrupted training resumes with it.
     logger.info("the images or settings have changed: training a new vector, with a new seed")
-    history = TrainingHistory.read(state)  # a consent check during step 1 may have changed it
-    history.model_copy(update={"seed": new_offset}).write(state)
-    (state.training / RESULT_FILE).unlink()
-    return train_and_subtract(agent, inputs, state, seed + new_offset)
+    return train(new_seed)
 
 
-def _record_first_vector(agent: Agent, inputs: TrainingInputs, vector: VectorInfo, previous: VectorInfo) -> None:
-    """Record a new vector in three files: the training history, the vector's metadata, and the list of images in use.
-
-    The history lists the patients that were trained on. It is written first, so that a crash cannot leave a vector
-    ready for upload whose patients are unrecorded.
-    """
-    history = TrainingHistory.read(agent.state).reconciled(agent.state, inputs.policy, vector, previous.sha256)
-    history.after_training(inputs.images, agent.settings.require_data().folder, vector.sha256).write(agent.state)
-    write_json(agent.state.announcement, MessageToDict(vector))
-    record_vector(agent.state, vector.sha256)
-
-
-def train_and_subtract(
-    agent: Agent, inputs: TrainingInputs, files: StateFolder, seed: int, *, overwrite: bool = True
-) -> TrainedVector:
+def train_and_subtract(agent: Agent, inputs: TrainingInputs, files: StateFolder, seed: int) -> TrainedVector:
     """Fine-tune the model `inputs.base`, and write the vector to `files.vector`.
 
     Args:
         files: the folder to work in. If it holds a finished training with the same inputs, that training is reused.
         seed: used instead of the setting `training.seed`.
-        overwrite: if False, raise OtherResult when `files` holds a finished training with other images or settings.
     """
     settings = agent.settings.training
     base = inputs.base
@@ -182,7 +208,11 @@ def train_and_subtract(
 
     def on_start(schedule: BatchSchedule) -> None:
         if is_first_training:
-            record_training(agent.state, _find_unread(inputs.images, [training_images, validation_images]))
+            with editing_catalogue(agent.state) as catalogue:
+                unread = map(catalogue.digest, _find_unread(inputs.images, [training_images, validation_images]))
+                roster = catalogue.roster
+                if roster.base:
+                    catalogue.roster = roster._replace(state=TrainingBegun(), unread=roster.unread.union(unread))
         logger.info("this training has %d steps, in batches of %d", schedule.total_steps, schedule.batch_size)
 
     def on_epoch(report: EpochReport) -> None:
@@ -209,7 +239,6 @@ def train_and_subtract(
             validation_images,
             settings.model_copy(update={"seed": seed}),
             files.training,
-            overwrite=overwrite,
             on_start=on_start,
             on_epoch=on_epoch,
             on_step=on_step,
@@ -278,11 +307,12 @@ def _build_announcement(
 
 
 def deliver_first_vector(agent: Agent, info: VectorInfo) -> None:
-    """Upload the vector that `build_first_vector` wrote, and note its delivery in the training history."""
+    """Upload the vector that `build_first_vector` wrote, and note its delivery in the catalogue."""
     state = agent.state
     delivery = deliver(agent, info, state.vector)
     if delivery and delivery.vector:
-        TrainingHistory.read(state).model_copy(update={"delivered": info.sha256}).write(state)
+        with editing_catalogue(state) as catalogue:
+            catalogue.note(delivered=info.sha256)
 
 
 def deliver(agent: Agent, info: VectorInfo, path: Path) -> Delivery | None:
@@ -363,11 +393,7 @@ def _log_suppressed_classes(
     counts, remaining = (count_labels(images.labels.numpy(), len(base.classes)) for images in (training, labelled))
     names = list(compress(base.classes, (counts >= MIN_TRAINING_IMAGES) & (remaining == 0)))
     if names:
-        logger.warning(
-            "not training on %s: fewer than %d patients (privacy.min_class_size), whom the vector could reveal",
-            format_list(names),
-            min_patients,
-        )
+        logger.warning(SUPPRESSED, format_list(names), min_patients)
 
 
 def load_images(agent: Agent, inputs: TrainingInputs, splits: Sequence[str]) -> list[DecodedImages]:

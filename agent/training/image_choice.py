@@ -6,28 +6,38 @@ Tests: tests/agent/training/test_preflight.py, tests/agent/participant/test_obje
 tests/integration/test_growing_hospitals.py.
 """
 
+import logging
 import shutil
 from dataclasses import replace
 from datetime import UTC, datetime
 from typing import NamedTuple
 
+from agent.catalogue.roster_state import Abandoned, Outdated, Trained, TrainingBegun, Untrained
+from agent.catalogue.tables import Catalogue, Role
 from agent.consent.guard import log_warnings, vector_settings_digest
 from agent.consent.review import Review, find_loss
-from agent.consent.roster_state import Abandoned, Outdated, Trained, TrainingBegun, Untrained
-from agent.data.patient_record import PatientRecord
-from agent.data.splits import all_for_testing, assign_splits, choose_test_fraction, is_evaluation_only
-from agent.data.training_history import TrainingHistory, delivered_vectors, has_foreign_vector, names_last_vector
+from agent.data.splits import (
+    all_for_testing,
+    assign_splits,
+    choose_test_fraction,
+    has_trained,
+    is_evaluation_only,
+    without_untrained,
+)
+from agent.data.training_history import delivered_vectors, has_foreign_vector, names_last_vector
 from agent.patient.request import is_listed, read_erasures
 from agent.settings import AgentSettings
 from agent.state_folder import StateFolder, read_stored
-from agent.training.finetune import TrainingInputs
+from agent.training.finetune import SUPPRESSED, TrainingInputs
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.data import ImageDataset, WarningNote
 from datavector.errors import DataError, DiskFull
 from datavector.training.disk_usage import estimate_state_bytes
-from datavector.utils.console import format_count
+from datavector.utils.console import format_count, format_list
 from datavector.utils.paths import is_file
 from datavector.wire.v1.exchange_pb2 import NextUpdate, PolicyInfo, VectorInfo
+
+logger = logging.getLogger(__name__)
 
 REMOVED_IMAGES = (
     "Images that were used in training are gone. `datavector lineage` lists the models that depend on them. "
@@ -103,7 +113,8 @@ def can_keep_roster(settings: AgentSettings, base: BaseModelFolder, policy: Poli
 def _is_current_vector(state: StateFolder, base: BaseModelFolder, policy: PolicyInfo, sha256: str) -> bool:
     is_withdrawn = (base.digest, sha256) in state.ledger.vectors(withdrawn=True)
     is_to_be_replaced = is_withdrawn or is_listed(state.ledger, base.digest, sha256)
-    return is_file(state.vector) and not (is_to_be_replaced or has_foreign_vector(state, policy))
+    has_files = is_file(state.vector) and state.read_announcement().sha256 == sha256
+    return has_files and not (is_to_be_replaced or has_foreign_vector(state, policy))
 
 
 def _aggregator_has_vector(state: StateFolder, policy: PolicyInfo) -> bool:
@@ -135,23 +146,24 @@ def take_current_images(
 ) -> ImageChoice:
     """Choose the hospital's current images, and assign them to the training, validation and test splits.
 
-    If the aggregator does not want new images yet, leave out those added since the hospital's last training. But if an
-    image from that time is gone or relabelled, use the new images too.
+    If the aggregator does not want new images yet, leave out those that are not on the roster. But if a training image
+    is gone or relabelled, use the new images too.
     """
     state = StateFolder(settings.state)
-    history = review.history
+    catalogue = review.catalogue
     listed = review.current
-    if _must_wait(settings, policy):
-        listed = replace(listed, records=history.last_samples(listed.records) or listed.records)
+    is_unchanged = not (isinstance(review.roster.state, Abandoned | Outdated) or review.relabelled)
+    if _must_wait(settings, policy) and catalogue.history.trained and review.pairs and is_unchanged:
+        on_roster = {pair.listing.record for pair in review.pairs}
+        listed = replace(listed, records=[record for record in listed if record in on_roster])
     try:
-        images, summary = _split_and_check(settings, base, policy, listed)
+        images, summary = _split_and_check(settings, base, policy, listed, catalogue)
     except DataError:
         log_warnings(listed)  # the warnings from indexing may explain the error
         raise
-    # Tell the user if images of an earlier training are gone. The consent check normally does that, but it needs a
-    # saved list of images (the roster), and the first time there is none.
-    is_first_roster = not review.roster.base
-    if is_first_roster and state.ledger.active_vectors() and history.has_removed_images(listed.records):
+    # Without a roster, the consent check cannot tell the user that images of an earlier training are gone.
+    trained = (image.pixels for image in catalogue.images if image.role is Role.TRAINED)
+    if not review.roster.base and state.ledger.active_vectors() and {*trained} - review.export.by_pixels.keys():
         summary += f" {REMOVED_IMAGES}"
     waiting = len(review.current) - len(listed)
     summary += _describe_waiting(waiting, base, _describe_update(policy.next_update))
@@ -180,7 +192,7 @@ def _describe_waiting(count: int, base: BaseModelFolder, until: str) -> str:
 
 
 def _split_and_check(
-    settings: AgentSettings, base: BaseModelFolder, policy: PolicyInfo, listed: ImageDataset
+    settings: AgentSettings, base: BaseModelFolder, policy: PolicyInfo, listed: ImageDataset, catalogue: Catalogue
 ) -> tuple[ImageDataset, str]:
     """Assign the splits and check the images. Return them with a summary for the preflight output.
 
@@ -189,18 +201,21 @@ def _split_and_check(
     data = settings.require_data()
     state = StateFolder(settings.state)
     unit = base.classes.unit
-    if not (is_evaluation_only(settings) or state.has_trained):
+    if not (is_evaluation_only(settings) or has_trained(state)):
         state.test_split_marker.write_text(
             str(choose_test_fraction(listed, data, base.recipe, state)), encoding="utf-8"
         )
-    images = assign_splits(listed, settings, base.recipe)
+    images = assign_splits(listed, settings, base.recipe, catalogue)
     if is_evaluation_only(settings):
         images.require_known_labels()
         return images, f"{format_count(len(images), unit)} to evaluate releases on"
     if settings.training.enabled and not data.allow_fewer_images:
-        _require_no_data_loss(state, base, policy, images)
+        _require_no_data_loss(state, base, policy, images, catalogue)
     if images.can_train(settings.privacy.min_class_size):
-        return images, _check_for_training(settings, base, images)
+        trained = without_untrained(images, settings.privacy.min_class_size)
+        if left_out := images.class_counts - trained.class_counts:
+            logger.warning(SUPPRESSED, format_list(sorted(left_out)), settings.privacy.min_class_size)
+        return trained, _check_for_training(settings, base, images)
     images.summary().raise_for_faults()
     # The hospital has too few images to train on, and has no vector, so all its images can be used to test releases.
     if not is_file(state.vector):
@@ -237,7 +252,9 @@ def _require_disk_space(state: StateFolder, base: BaseModelFolder, images: Image
         raise DiskFull(state.root, needed=needed + extra_bytes)
 
 
-def _require_no_data_loss(state: StateFolder, base: BaseModelFolder, policy: PolicyInfo, images: ImageDataset) -> None:
+def _require_no_data_loss(
+    state: StateFolder, base: BaseModelFolder, policy: PolicyInfo, images: ImageDataset, catalogue: Catalogue
+) -> None:
     """Raise DataError if a class, or over a fifth of the images, is gone since the last vector was trained.
 
     The cause may just be an unmounted drive. Training anyway would permanently replace the last vector with a worse
@@ -254,7 +271,7 @@ def _require_no_data_loss(state: StateFolder, base: BaseModelFolder, policy: Pol
         return
     # A vector that the training history does not name may have been trained without a test split. So compare its image
     # counts with all images.
-    is_in_history = is_foreign or TrainingHistory.read(state).trained in ("", last.sha256)
+    is_in_history = is_foreign or catalogue.history.trained in ("", last.sha256)
     training = images.subset("train") if is_in_history else images
     current_counts = training.class_counts
     last_counts = zip(base.classes, last.class_counts, strict=False)
@@ -262,6 +279,6 @@ def _require_no_data_loss(state: StateFolder, base: BaseModelFolder, policy: Pol
     erasures = {
         request.name for request in read_erasures(state.ledger) if (base.digest, last.sha256) in request.vectors
     }
-    erased = len(PatientRecord.read(state).erased_images(erasures))
+    erased = len(catalogue.erased_pixels(erasures))
     if loss := find_loss(last.sample_count - erased, len(training), [] if erased else lost_classes, base.classes.unit):
         raise loss

@@ -13,10 +13,10 @@ import shutil
 from dataclasses import replace
 from pathlib import Path
 
+from agent.catalogue.roster import TRAINING_SPLITS
+from agent.catalogue_file import read_history
 from agent.consent.guard import ConsentGuard
 from agent.consent.restarts import reset_restarts
-from agent.consent.roster import TRAINING_SPLITS
-from agent.data.training_history import TrainingHistory
 from agent.evaluation.distance import require_near_base
 from agent.patient.request import read_erasures
 from agent.runtime import Agent
@@ -75,7 +75,7 @@ def retrain(
         return f"retraining {origin} is postponed: training.max_retrains_per_day is {settings.max_retrains_per_day}"
     if must_wait(agent, f"retraining {origin}"):
         return ""
-    permit = guard.permit(TRAINING_SPLITS)
+    permit = guard.permit(TRAINING_SPLITS, learns=True)
     logger.info("retraining %s, for generation %d", origin, start.generation)
     with guard.sending(agent.client, permit), guard.training(permit) as check_consent:
         inputs = replace(inputs, images=permit.images, check_consent=check_consent)
@@ -98,7 +98,7 @@ def _build_and_send(
     # After a patient is erased, the hospital withdraws its vectors, and may get the same request again. Add the number
     # of erasures to the seed, so that the new vector differs from the withdrawn one.
     seed = retraining_seed(agent.settings.training.seed, start.name) + len(read_erasures(agent.state.ledger))
-    seed += TrainingHistory.read(agent.state).seed  # a top-up's request has the same name under every base model
+    seed += read_history(agent.state).seed  # a top-up's request has the same name under every base model
     trained = train_and_subtract(agent, inputs, files, seed)
     info = VectorInfo(
         base_digest=inputs.base.digest,

@@ -22,9 +22,8 @@ import numpy as np
 from pydicom.dataset import Dataset
 from pydicom.uid import ComputedRadiographyImageStorage, generate_uid
 
+from agent.catalogue.roster import ALL_SPLITS
 from agent.consent import guard
-from agent.consent.roster import ALL_SPLITS
-from agent.data.training_history import EMPTY
 from agent.settings import PLACEHOLDER_CONNECTION, PREFIX, AgentSettings
 from agent.state_folder import StateFolder
 from bench.common.cli import create_parser
@@ -71,7 +70,6 @@ class Hospital:
 
     def decode_first(self) -> None:
         images = self.guard.permit(ALL_SPLITS).images
-        EMPTY.after_training(images, self.folder / "images", "0").write(self.state)
         self.started = time.process_time()
         self._load(images)
 

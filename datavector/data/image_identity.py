@@ -5,7 +5,7 @@
         images = ImageDataset.read(source, options)
     records = known.identify(images.records, base.input)
 
-The agent's roster, its training history and the cache of decoded images all go by the resulting `ImageRecord.ids`.
+The agent's catalogue and the cache of decoded images all go by the resulting `ImageRecord.ids`.
 """
 
 import hashlib
@@ -29,7 +29,7 @@ from datavector.data.io.dicom import DicomInfo
 from datavector.data.io.stored_pixels import DIGEST_LENGTH, FileDigest, digest_file
 from datavector.data.patient_identity import MAX_EXPORTS as MAX_EXPORTS
 from datavector.data.records import DigestFiles as DigestFiles
-from datavector.data.records import ImageId, ImageRecord
+from datavector.data.records import ImageId, ImageRecord, ImageRef
 from datavector.errors import UnreadableData
 from datavector.utils.console import ProgressCallback
 from datavector.utils.console import progress as progress_bar
@@ -158,7 +158,7 @@ class KnownFiles:
         pixels = {}
         for path in refused:
             on_batch()
-            key = short_digest("refused", str(path))  # the path's own key must keep its stamp, for `are_untouched`
+            key = short_digest("refused", str(path))  # the path's own key must keep its stamp, for `untouched_files`
             known = digests.get(key) or digests.get(path_digest(path))
             current = _try_digest(path, known)
             if known and file_counts[known[1].pixels] > 1 and (not current or current[1].is_malformed):
@@ -181,13 +181,33 @@ class KnownFiles:
             pixels |= {path: digests[key][1].pixels for key, path in self._identified.items() if key in digests}
         return pixels
 
-    def are_untouched(self, path_digests: Set[str]) -> bool:
-        """Whether these files, which are no longer listed, still lie unchanged beside the identified ones."""
-        folders = {path.parent for path in self._identified.values()} if path_digests else ()
+    def read_pixels(self, path: Path, frame: int = 0) -> str:
+        """Return the pixel digest of an image that need not be in use; "" if it cannot be read."""
+        digests = self._record.digests
+        key = path_digest(path)
+        if key not in self._identified:
+            key = short_digest("refused", str(path))
+        current = _try_digest(path, digests.get(key))
+        if current is None or current[1].is_malformed:
+            return ""
+        if key not in self._identified:
+            digests[key] = current
+            self._compared.add(key)
+        return _image_id(*current, frame, ANY_INPUT).pixels
+
+    def last_id(self, image_ref: ImageRef, input: Input) -> ImageId:
+        """Return what a file held when it could last be read."""
+        path, frame = image_ref
+        _, file = self._record.digests.get(path_digest(path), (None, None))
+        return _image_id(None, file, frame, input)
+
+    def untouched_files(self) -> set[str]:
+        """Return the path digests of the files that are no longer listed, but lie unchanged beside identified ones."""
+        folders = {path.parent for path in self._identified.values()}
         paths = {path_digest(path): path for folder in folders for path in glob(folder, "*")}
         known = self._record.digests
         unlisted = (paths.keys() & known.keys()) - self._identified.keys() - self._compared
-        return path_digests <= unlisted and all(_try_stamp(paths[key]) == known[key][0] for key in path_digests)
+        return {key for key in unlisted if _try_stamp(paths[key]) == known[key][0]}
 
     def forget_others(self) -> None:
         """Forget the files that were neither identified nor compared, and do not belong to an identified study."""

@@ -75,10 +75,6 @@ class TrainResult:
             return {spec.name: file.read(spec.name) for spec in file.layout.tensors}
 
 
-class OtherResult(Exception):
-    """The folder of a training holds the result of another run."""
-
-
 @translate_device_errors()
 def train(
     base: BaseModelFolder,
@@ -88,7 +84,6 @@ def train(
     folder: Path,
     *,
     min_class_size: int = MIN_TRAINING_IMAGES,
-    overwrite: bool = True,
     on_start: Callable[[BatchSchedule], None] = lambda _schedule: None,
     on_epoch: Callable[[EpochReport], None] = lambda _: None,
     on_step: ProgressCallback = lambda _done, _total: None,
@@ -100,7 +95,6 @@ def train(
         val_set: Selects the epoch to keep; see `is_significantly_worse`. Without it, the last epoch is kept.
         folder: Directory for checkpoints and the fine-tuned weights.
         min_class_size: The labels of classes with fewer training samples are ignored.
-        overwrite: False raises OtherResult if `folder` holds the result of other images or settings.
         on_start: Called before the first step, unless the folder has the finished training.
         on_epoch: Called after each epoch, and after its checkpoint if it has one.
         on_step: Called after each step with the completed and the total number of steps.
@@ -128,7 +122,7 @@ def train(
         min_steps=settings.min_steps(base.recipe),
     )
     fingerprint = run.fingerprint()
-    previous_result = _load_result(run, fingerprint, overwrite=overwrite)
+    previous_result = _load_result(run, fingerprint)
     if previous_result is not None:
         return previous_result
 
@@ -191,14 +185,12 @@ def _finalize(run: TrainingRun, fingerprint: str, state: TrainingState, device: 
     return _parse_result(run, record)
 
 
-def _load_result(run: TrainingRun, fingerprint: str, *, overwrite: bool) -> TrainResult | None:
+def _load_result(run: TrainingRun, fingerprint: str) -> TrainResult | None:
     """Load the result of an earlier run with this fingerprint. Return None if it is missing or corrupt."""
     weights_path = run.folder / TUNED_WEIGHTS_FILE
     try:
         record = json.loads((run.folder / RESULT_FILE).read_bytes())
         if record["key"] != fingerprint:
-            if not overwrite:
-                raise OtherResult
             return None
         run.base.open_weights(weights_path).close()
         if record["weights_sha256"] != sha256_file(weights_path):

@@ -28,7 +28,7 @@ _TEMPORARY_FILE_PATTERN = re.compile(rf"\..+\.[a-z0-9_]{{8}}{re.escape(TEMPORARY
 _EMPTY_VOLUME_ENTRIES = {"lost+found"}
 # How network shares and cluster file systems say that they lack an operation.
 _UNSUPPORTED_ERRNOS = {errno.ENOSYS, errno.ENOTSUP, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOLCK}
-NEWEST_FOLDER_FORMATS = {"agent": 2, "aggregator": 4}  # by the `owner` of `claim_folder`; other owners have format 1
+NEWEST_FOLDER_FORMATS = {"agent": 3, "aggregator": 4}  # by the `owner` of `claim_folder`; other owners have format 1
 
 
 @contextmanager

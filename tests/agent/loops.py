@@ -1,5 +1,6 @@
 """The agent's loop, entered after the preflight checks."""
 
+from agent.catalogue_file import read_catalogue
 from agent.consent.guard import ConsentGuard
 from agent.participant import Loop, Participant
 from agent.training.finetune import build_first_vector, deliver_first_vector
@@ -24,7 +25,7 @@ def contribute(agent, inputs):
 
 
 def poll_releases(agent, inputs, vector, *, once):
-    if not agent.state.roster.exists():
+    if not read_catalogue(agent.state).roster.base:
         draw_up_roster(agent, inputs)
     participant = Participant(agent, scans=not once)
     participant.take_part(inputs, vector)

@@ -7,26 +7,28 @@ import shutil
 import sys
 import threading
 import traceback
+from dataclasses import asdict
+from functools import partial
 from itertools import count
 
 import pytest
 
+from agent.catalogue.tables import Role
+from agent.catalogue_file import editing_catalogue, read_catalogue
 from agent.consent.changed_settings import describe_changed_settings
 from agent.consent.errors import ConsentUnknown
 from agent.consent.guard import ConsentGuard, may_write_spooled_work
-from agent.consent.roster import Roster
-from agent.data.training_history import TrainingHistory
 from agent.ledger_report import print_ledger
-from agent.migrations import MARKER, migrate
+from agent.migrations import MARKER, has_old_records, migrate
 from agent.patient.answer import PatientLookup
 from agent.runtime import lock_state_folder
 from agent.settings import PLACEHOLDER_CONNECTION, PREFIX, AgentSettings
-from agent.state_folder import AGENT, BACKUP_FILES, StateFolder
+from agent.state_folder import AGENT, BACKUP_FILES, OLD_RECORDS, StateFolder
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.config import load_settings
 from datavector.utils.fs import write_json
 from tests.datavector.training.dinov2 import register_tiny_dinov2
-from tests.released.recording import RECORDINGS, unpack
+from tests.released.recording import RECORDED, RECORDINGS, extract, unpack
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 
@@ -58,7 +60,9 @@ def is_killed(action, *, before_write: int) -> bool:
 
 
 def contents(state):
-    files = (path for path in state.root.rglob("*") if path.is_file() and path != state.lock)
+    files = (
+        path for path in state.root.rglob("*") if path.is_file() and path not in (state.lock, state.catalogue_lock)
+    )
     return {str(path.relative_to(state.root)): path.read_bytes() for path in files}
 
 
@@ -108,14 +112,60 @@ def test_migration_erases_only_heads_class_counts_and_spooled_work_wherever_it_i
         for _ in run_after_each_kill(state, lambda state=state: start(state)):
             after = contents(state)
             assert json.loads(after[MARKER_FILE]) == MARKER
+            assert after.pop(state.catalogue.name)
             assert after | {MARKER_FILE: b""} == kept
+
+
+def describe(catalogue):
+    """All that does not depend on the key, which is drawn anew for a folder without one."""
+    images = [image[1:] for image in catalogue.images]
+    samples = [(sample.patient, sample.split) for sample in catalogue.roster.samples]
+    return catalogue.history[1:], images, samples, catalogue.roster.state, catalogue.works, catalogue.exclusions
+
+
+@pytest.mark.parametrize("name", RECORDED)
+def test_every_folder_gets_its_whole_catalogue_wherever_it_is_killed(name, tmp_path):
+    extract(name, tmp_path)
+    for state in map(StateFolder, tmp_path.glob("*/state")):
+        for folder in ("bases", "images", "personalised"):  # they would only take time to copy
+            shutil.rmtree(state.root / folder, ignore_errors=True)
+        expected = describe(read_catalogue(state))
+        for _ in run_after_each_kill(state, partial(start, state)):
+            assert (has_old_records(state), describe(read_catalogue(state))) == (False, expected)
+
+
+@pytest.mark.parametrize("hospital", ["north", "south"])
+def test_study_keeps_its_answers_splits_and_vector_wherever_the_first_check_is_killed(hospital, tmp_path):
+    """North has objections and open erasures, and south has given out new pseudonyms."""
+    extract("a886d71", tmp_path)
+    extract("additions/a886d71", tmp_path)
+    state = StateFolder(tmp_path / hospital / "state")
+    recorded = tmp_path / hospital / "settings.json"
+    flags = json.loads(recorded.read_text()) if recorded.exists() else {}
+    data = {name.removeprefix("data."): value for name, value in flags.items() if name.startswith("data.")}
+    answers = json.loads((tmp_path / "patient-show.json").read_text().replace(f"{hospital}/../", ""))[hospital]
+    old = json.loads((state.root / "roster.json").read_bytes())
+
+    def check():
+        start(state)
+        assert not guard_of(tmp_path, hospital, **data).check().outdates_work
+
+    for _ in run_after_each_kill(state, check):
+        roster = read_catalogue(state).roster
+        assert [sample.split for sample in roster.samples] == [sample[5] for sample in old["samples"]]
+        assert asdict(roster.state) == old["state"]
+        assert not any((state.root / name).exists() for name in OLD_RECORDS)
+        lookup = PatientLookup(settings_of(tmp_path, hospital, **data))
+        for patient, expected in answers.items():
+            answer = json.loads(json.dumps(asdict(lookup.answer(patient))).replace(f"{tmp_path}/", ""))
+            assert answer == {name: expected[name] for name in answer}
 
 
 def test_exported_local_heads_are_erased_also_after_a_restore(tmp_path):
     unpack("7a039ed", tmp_path)
     state = StateFolder(tmp_path / "restored")
     state.root.mkdir()
-    for file in {*BACKUP_FILES} & {*os.listdir(tmp_path / "south/state")}:  # noqa: PTH208
+    for file in {*BACKUP_FILES, *OLD_RECORDS} & {*os.listdir(tmp_path / "south/state")}:  # noqa: PTH208
         shutil.copy(tmp_path / "south/state" / file, state.root)
     (tmp_path / "watched").mkdir()
     (tmp_path / "watched/current").symlink_to("small-1")
@@ -149,7 +199,7 @@ def test_reading_changes_nothing_beside_a_running_agent(name, tmp_path):
 def test_first_consent_check_gives_0_19_its_pixel_digests_wherever_it_is_killed(tmp_path):
     unpack("9c8c35c", tmp_path)
     state = StateFolder(tmp_path / "north/state")
-    splits = [sample.split for sample in Roster.read(state).samples]
+    splits = [sample[6] for sample in json.loads((state.root / "roster.json").read_bytes())["samples"]]
     vector = state.vector.read_bytes()
 
     def check():
@@ -157,10 +207,12 @@ def test_first_consent_check_gives_0_19_its_pixel_digests_wherever_it_is_killed(
         assert not guard_of(tmp_path, "north").check().removals
 
     for _ in run_after_each_kill(state, check):
-        roster, history = Roster.read(state), TrainingHistory.read(state)
+        catalogue = read_catalogue(state)
+        roster, history = catalogue.roster, catalogue.history
         assert ([sample.split for sample in roster.samples], state.vector.read_bytes()) == (splits, vector)
         assert history.whole
-        assert history.unrevoked_pixels == {sample.pixels[0] for sample in roster.samples if sample.split != "test"}
+        trained = {image.pixels for image in catalogue.images if image.role is Role.TRAINED}
+        assert trained == {sample.pixels[0] for sample in roster.samples if sample.split != "test"}
 
 
 def test_objection_during_the_upgrade_from_0_19_excludes_only_that_image(tmp_path):
@@ -179,15 +231,16 @@ def filtered(tmp_path):
     rows = [f"{row},patient{number}" for number, row in enumerate([*rows, f"{refused},nevus,no"])]
     (folder / "manifest.csv").write_text("\n".join(["file,label,consent,patient", *rows]))
     state = StateFolder(tmp_path / "north/state")
-    roster = json.loads(state.roster.read_bytes())
-    write_json(state.roster, roster | {"data": {"path": str(folder), "filter": {"consent": "yes"}}})
+    roster = json.loads((state.root / "roster.json").read_bytes())
+    write_json(state.root / "roster.json", roster | {"data": {"path": str(folder), "filter": {"consent": "yes"}}})
     start(state)
     return state
 
 
 def test_newly_named_consent_column_is_counted(filtered, tmp_path):
     manifest = tmp_path / "data/north/manifest.csv"
-    Roster.read(filtered).model_copy(update={"data": {"path": str(manifest)}}).write(filtered)
+    with editing_catalogue(filtered) as catalogue:
+        catalogue.roster = catalogue.roster._replace(data={"path": str(manifest)})
     settings = settings_of(tmp_path, "north", **{"consent.consent": "yes"})
     change = describe_changed_settings(settings, BaseModelFolder.load(tmp_path / "base").classes)
     assert change == "the change of data.consent excludes 1 image, and admits 0"

@@ -32,6 +32,7 @@ SMALLEST = {
     ),
     "models.case_training": ("cost 2", {}, "MiB"),
     "chart": ("{data}/chart.svg {data}/recorded/knee --recipe 70px-12-epochs", {}, "Merging: "),
+    "speed.catalogue": ("--images 40 --exports 1", {}, "after 1 exports"),
     "speed.consent": ("--images 40", {}, "One objection"),
     "speed.cpu": ("", {"STEPS": 4}, "Ratio"),
     "speed.gpu": (

@@ -4,6 +4,7 @@ Only what needs a node is tested here: images start, charts install, Pods are re
 continues from the state that the previous one left.
 """
 
+import base64
 import json
 import re
 import shutil
@@ -14,7 +15,8 @@ from pathlib import Path
 import pytest
 from PIL import Image
 
-from agent.consent.roster import Roster
+from agent.catalogue.database import deserialize
+from agent.catalogue.tables import Catalogue
 from aggregator.store.files import STORE_MARKER
 from datavector.data.io.stored_pixels import digest_file
 from devcluster.client import Cluster, KubectlFailed
@@ -168,11 +170,13 @@ def test_replaced_host_folder_restarts_the_agent_and_its_objections_count(
         pytest.skip("only a local node mounts this machine's folders")
     folder = hospital.folder / "images"
 
-    def roster() -> Roster:
-        return Roster.model_validate_json(north.kubectl("exec", "deployment/north", "--", "cat", "/state/roster.json"))
+    def catalogue() -> Catalogue:
+        return deserialize(
+            base64.b64decode(north.kubectl("exec", "deployment/north", "--", "base64", "/state/catalogue.sqlite"))
+        )
 
     def trained_pixels() -> set[str]:
-        return {sample.pixels[0] for sample in roster().samples if sample.split == "train"}
+        return {sample.pixels[0] for sample in catalogue().roster.samples if sample.split == "train"}
 
     def vectors() -> dict[str, int]:
         specs = (vector["spec"] for vector in aggregator.items("datavectors"))
@@ -180,7 +184,8 @@ def test_replaced_host_folder_restarts_the_agent_and_its_objections_count(
 
     earlier_vectors = vectors()
     export = shutil.copytree(folder, folder.with_name("images.new"))
-    files = {digest_file(path).pixels: path for path in export.glob("*/*.png")}
+    digest = catalogue().digest
+    files = {digest(digest_file(path).pixels): path for path in export.glob("*/*.png")}
     objectors = sorted(trained_pixels())[:3]
     for pixels in objectors:
         files[pixels].unlink()
@@ -190,9 +195,9 @@ def test_replaced_host_folder_restarts_the_agent_and_its_objections_count(
 
     (digest,) = aggregator.until(lambda: vectors().keys() - earlier_vectors.keys())
     assert "/data shows old data" in north.kubectl("logs", "deployment/north", "--previous")
-    assert digest == f"sha256:{roster().vector}"
+    assert digest == f"sha256:{catalogue().roster.vector}"
     assert vectors()[digest] == len(trained_pixels())
-    assert not {sample.pixels[0] for sample in roster().samples} & {*objectors}
+    assert not {sample.pixels[0] for sample in catalogue().roster.samples} & {*objectors}
     (name,) = (
         vector["metadata"]["name"]
         for vector in aggregator.items("datavectors")

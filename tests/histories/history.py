@@ -3,9 +3,9 @@
 import random
 from datetime import datetime, timedelta
 
-from agent.data.patient_record import ErasureForgotten, PatientRecord
 from agent.patient.request import read_erasures
 from aggregator.resources.version import ModelVersion, Phase
+from agent.catalogue_file import ErasureForgotten, forgotten_erasures, read_catalogue
 from aggregator.store.scheduled_withdrawals import read_scheduled
 from datavector.errors import AlreadyWithdrawn
 from datavector_trials.simulation.virtual_aggregator import NEVER
@@ -162,7 +162,7 @@ class History:
 
     def _repeat_forgotten(self, hospital: str) -> None:
         state = self.consortium.agents[hospital].state
-        for request in PatientRecord.read(state).forgotten(read_erasures(state.ledger)):
+        for request in forgotten_erasures(state, read_catalogue(state)):
             self.consortium.repeat_erasure(hospital, request.name)
 
     def kill_agent(self, hospital: str) -> None:

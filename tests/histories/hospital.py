@@ -22,7 +22,7 @@ from agent.state_folder import StateFolder
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.safetensors_io import write_tensors
 from datavector.training.disk_usage import RESULT_FILE, TUNED_WEIGHTS_FILE
-from datavector.training.train import OtherResult, TrainResult
+from datavector.training.train import TrainResult
 from datavector.training.trainer import EpochReport
 from datavector.utils.clock import DAY, utc_now
 from datavector_trials.simulation.virtual_agent import VirtualAgent
@@ -134,7 +134,7 @@ class Hospital(VirtualAgent):
                 raise Killed
         return replies
 
-    def train(self, base, images, _validation, settings, folder, *, overwrite, on_start, on_epoch, **_) -> TrainResult:
+    def train(self, base, images, _validation, settings, folder, *, on_start, on_epoch, **_) -> TrainResult:
         """Do what `datavector.training.train.train` does with its folder and its callbacks."""
         start = coefficients(base, base.start).round(4) if base.start else []
         training = self._last_training = Training(
@@ -148,8 +148,6 @@ class Hospital(VirtualAgent):
         axis = self.trainings.index(training)
         result, weights = folder / RESULT_FILE, folder / TUNED_WEIGHTS_FILE
         if not (result.is_file() and result.read_text() == str(axis)):
-            if result.is_file() and not overwrite:
-                raise OtherResult
             on_start(SimpleNamespace(total_steps=1, batch_size=1))
             self.pass_training_time()
             on_epoch(EpochReport(1, 1, *6 * [0.0]))

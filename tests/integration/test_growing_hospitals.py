@@ -1,11 +1,11 @@
 """Real agents whose images grow, whose state is lost, or whose settings forbid what they are asked for."""
 
-import json
 import shutil
 from contextlib import ExitStack
 
 import pytest
 
+from agent.catalogue_file import read_catalogue
 from agent.state_folder import BACKUP_FILES, StateFolder
 from devcluster.ports import free_port
 from tests.integration.two_years import TwoYears
@@ -75,4 +75,4 @@ def test_backup_restores_the_vector_and_an_empty_folder_does_no_harm(story):
     assert "data.allow_fewer_images" in refused.output
     output = consortium.agent("north", story.address, "--once", "--set", "data.allow_fewer_images=true").succeed()
     assert "with a new seed" in output
-    assert json.loads(state.training_history.read_bytes())["whole"] is False
+    assert not read_catalogue(state).history.whole

@@ -6,7 +6,7 @@ import pkgutil
 
 import pytest
 
-from agent.data import training_history
+from agent.catalogue import roster, tables
 from agent.transport import disclosure_ledger, offline_spool
 from aggregator.receiver import offline
 from aggregator.store import inbox, updates
@@ -23,9 +23,18 @@ from datavector.training import settings, trainer
 # Field names become keys of stored files, or fields of protobuf messages.
 STORED_FIELDS = {
     disclosure_ledger.Entry: "time state what bytes sha256 to base version payload",
-    training_history.TrainingHistory: (
-        "format images held_out unrevoked_pixels labelled_pixels whole trained delivered seed"
+    tables.History: (
+        "key format patient_count renewals ledger_entries gaps erasures whole trained replaced delivered run seed"
     ),
+    tables.Image: "pixels patient id identifies role",
+    tables.Alias: "id patients keys absent former",
+    tables.Exclusion: "erasure named patients joins",
+    tables.Objection: "id patients cells agreeing",
+    tables.Selection: "mask lacks_ids",
+    tables.Work: "name use selection vector time",
+    tables.Clue: "digest role",
+    roster.Sample: "images files patient labels listed_split split copies is_edited",
+    roster.Roster: "state samples base settings data training_size training_classes unread unknown_files",
     offline_spool._SpoolState: "format site taken written",
     offline._ExchangeState: "format taken written answered",
     inbox.View: "policies vectors versions",

@@ -9,7 +9,7 @@ from itertools import groupby
 
 import pytest
 
-from agent.data.patient_record import PatientRecord
+from agent.catalogue_file import read_catalogue
 from agent.patient.request import read_erasures
 from agent.state_folder import StateFolder
 from aggregator.resources.update import Outcome, StepName
@@ -93,8 +93,9 @@ def test_erasures_keep_their_state_and_deadline(recorded: Deployment):
 def test_erased_patients_are_excluded_whatever_the_next_export_says(recorded: Deployment):
     for hospital, patients in json.loads((recorded.folder / "erasures.json").read_text()).items():
         assert all(recorded.look_up(hospital, patient)["is_erased"] for patient in patients)
-        exclusions = PatientRecord.read(StateFolder(recorded.folder / hospital / "state")).exclusions
-        assert sum(bool(exclusion.images) for exclusion in exclusions) == len(patients)
+        catalogue = read_catalogue(StateFolder(recorded.folder / hospital / "state"))
+        with_images = {image.patient for image in catalogue.images}
+        assert sum(bool(exclusion.patients & with_images) for exclusion in catalogue.exclusions) == len(patients)
 
 
 @pytest.mark.slow

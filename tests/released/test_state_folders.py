@@ -1,13 +1,13 @@
 """An agent's roster and training history, across an upgrade."""
 
-import json
 import shutil
 
 import pytest
 
+from agent.catalogue_file import read_catalogue
 from agent.consent.answers import Answers
-from agent.consent.roster import Roster
 from agent.state_folder import StateFolder
+from tests.agent.catalogue.catalogues import read_roster
 from tests.released.deployment import EVALUATOR, Command, Deployment
 from tests.released.recording import extract
 
@@ -27,7 +27,7 @@ def test_move_keeps_the_test_split(recorded: Deployment):
         return recorded.run_hospital("north", aggregator.address, "agent", "--once").succeed()
 
     def test_split() -> set:
-        return {sample.pixels for sample in Roster.read(state).samples if sample.split == "test"}
+        return {sample.pixels for sample in read_roster(state).samples if sample.split == "test"}
 
     run()
     before = test_split()
@@ -39,7 +39,7 @@ def test_move_keeps_the_test_split(recorded: Deployment):
     (recorded.folder / "data/north/nevus/damaged.png").write_bytes(b"no image")
     assert "delivered: north-" in run()
     assert test_split() >= before != set()
-    assert json.loads(state.training_history.read_bytes())["whole"]
+    assert read_catalogue(state).history.whole
 
 
 @pytest.mark.parametrize("recording_name", [BEFORE_ROSTERS])
@@ -93,7 +93,7 @@ def test_upgrade_from_row_filters_erases_nobody_by_mistake(recorded: Deployment)
 @pytest.mark.parametrize("setting", ["select", "consent"])
 def test_hospital_keeps_its_vector_and_report_when_its_row_filter_has_moved(recorded: Deployment, setting: str):
     state = StateFolder(recorded.folder / "south/state")
-    assert json.loads(state.roster.read_bytes())["data"]["filter"] == {"modality": "XC"}
+    assert read_roster(state).data["filter"] == {"modality": "XC"}
     address = recorded.start_aggregator().address
     moved = f"--set=data.{setting}.modality=XC"
     vector = state.vector.read_bytes()

@@ -6,13 +6,13 @@ from unittest.mock import ANY
 
 import pytest
 
-from agent.consent.roster import Roster
 from agent.patient.request import read_erasures
 from agent.state_folder import StateFolder
 from aggregator.resources.update import Outcome, StepName
 from aggregator.resources.version import Phase, newest_served
 from aggregator.store.scheduled_withdrawals import read_scheduled
 from datavector.release.lineage import read_description
+from tests.agent.catalogue.catalogues import read_roster
 from tests.integration.processes import Aggregator, until
 from tests.released.deployment import EVALUATOR, REJOINED, WITHOUT_IDS, Deployment, thresholds_of
 from tests.released.recording import MEMBERS, PERSONALISING_AGENT, archive_contents, extract, training_again
@@ -68,7 +68,7 @@ def test_agent_trains_nothing_and_keeps_every_split_and_every_patients_answer(re
     state = state_of(recorded, hospital)
 
     def work() -> tuple:
-        splits = {sample.pixels: sample.split for sample in Roster.read(state).samples}
+        splits = {sample.pixels: sample.split for sample in read_roster(state).samples}
         return splits, state.ledger.vectors(), state.ledger.active_results()
 
     before = work()

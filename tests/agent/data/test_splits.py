@@ -2,20 +2,20 @@ from dataclasses import replace
 
 import pytest
 
+from agent.catalogue.tables import Catalogue
 from agent.data.splits import split_for_training
-from agent.data.training_history import EMPTY, TrainingHistory
 from agent.settings import Data
-from agent.state_folder import StateFolder
 from datavector.artifacts.training_recipe import Recipe
 from datavector.data import ImageDataset, ImageId, ImageRecord
 from datavector.labels import Classes
+from tests.agent.catalogue.catalogues import follow, record_training
 
 
 @pytest.mark.parametrize("later", [range(300), range(60), range(30), range(50, 400)], ids=str)
 @pytest.mark.parametrize("has_patient_ids", [True, False])
 @pytest.mark.parametrize("renumbers", [False, True])
 def test_test_patients_stay_out_of_training_when_patients_come_and_go(tmp_path, later, has_patient_ids, renumbers):
-    state = StateFolder(tmp_path / "state")
+    catalogue = Catalogue()
 
     def train(numbers):
         names = reversed(numbers) if renumbers else numbers
@@ -29,9 +29,9 @@ def test_test_patients_stay_out_of_training_when_patients_come_and_go(tmp_path, 
             )
             for number, name in zip(numbers, names, strict=True)
         ]
-        images = split_for_training(ImageDataset(records, Classes("ab")), Data(path=tmp_path), 0, None, state)
-        history, _ = TrainingHistory.read(state).follow(records)
-        history.after_training(images, tmp_path, "0").write(state)
+        follow(catalogue, records)
+        images = split_for_training(ImageDataset(records, Classes("ab")), Data(path=tmp_path), 0, None, None, catalogue)
+        record_training(catalogue, images, tmp_path)
         return {int(record.pixels[0]) for record in images.subset("test")}
 
     first = train(range(100))
@@ -41,7 +41,7 @@ def test_test_patients_stay_out_of_training_when_patients_come_and_go(tmp_path, 
     assert train(later) == second, "a restart changes no split"
 
 
-def split_patients(folder, images_by_patient, marked=None):
+def split_patients(folder, images_by_patient, marked=None, catalogue=None):
     """Split patients who have the images with these numbers. `marked` has the splits that the data give."""
     records = [
         ImageRecord(
@@ -55,7 +55,8 @@ def split_patients(folder, images_by_patient, marked=None):
         for image in images
     ]
     listed = ImageDataset(records, Classes("ab"))
-    images = split_for_training(listed, Data(path=folder), 0, Recipe(trains_on_validation=False), StateFolder(folder))
+    follow(catalogue or Catalogue(), records)
+    images = split_for_training(listed, Data(path=folder), 0, Recipe(trains_on_validation=False), None, catalogue)
     assert {(record.path, record.group) for record in images} <= {(record.path, record.group) for record in records}
     return images
 
@@ -71,8 +72,8 @@ CHAINS = [images for first in range(0, 100, 2) for images in ([first], [first, f
 def test_patients_who_share_an_image_stay_together_in_a_full_test_split(tmp_path, patients):
     images = split_patients(tmp_path, patients)
     assert (count_leaks(images), 5 * len(images.subset("test"))) == (0, sum(map(len, patients)))
-    EMPTY.after_training(images, tmp_path, "0").write(StateFolder(tmp_path))
-    assert split_patients(tmp_path, patients).records == images.records
+    catalogue = record_training(Catalogue(), images, tmp_path)
+    assert split_patients(tmp_path, patients, catalogue=catalogue).records == images.records
 
 
 def test_blank_image_joins_nobody(tmp_path):
@@ -89,8 +90,9 @@ def test_split_of_an_older_release_stays_but_for_its_leaks(tmp_path):
     listed = split_patients(tmp_path, patients)
     listed = replace(listed, records=[replace(record, split="") for record in listed])
     stored = listed.with_splits(validation=0.15, seed=0, test=0.2)
-    TrainingHistory(format="datavector-taught/1").after_training(stored, tmp_path, "0").write(StateFolder(tmp_path))
-    images = split_patients(tmp_path, patients)
+    catalogue = record_training(Catalogue(), stored, tmp_path)
+    catalogue.note(joins_patients=False, joins_by_headers=False)
+    images = split_patients(tmp_path, patients, catalogue=catalogue)
     assert images.subset("train", "val").records == stored.subset("train", "val").records
     held_out = {int(record.group[1:]) for record in stored.subset("test")}
     tested = {int(record.group[1:]) for record in images.subset("test")}

@@ -24,8 +24,8 @@ class Scan:
     Attributes:
         answers: its rows' cells in the column `consent`.
         side_answers: the same for its rows of a view that is not selected.
-        is_of_objector: whether any row of its patient refuses, while consent is read by patient.
-        is_copy: whether it has the pixels of an objector's image, which at most five patients share.
+        is_of_objector: whether any row of its patient has refused, while consent is read by patient.
+        is_copy: whether its patient has had an objector's image, which at most five patients share.
         is_confusable: whether nothing tells it from its twin any more.
         has_evident_patient: False from a merge of its patient until the agent's next check.
     """
@@ -85,6 +85,10 @@ class Archive:
     def has_stable_ids(self) -> bool:
         return self.has_patient_ids and not self._pseudonyms
 
+    @property
+    def objectors(self) -> set[int]:
+        return {scan.patient for scan in self.scans if "no" in (*scan.answers, *scan.side_answers)}
+
     def pseudonym(self, patient) -> str:
         return f"p{self._pseudonyms.get(patient, patient)}"
 
@@ -142,6 +146,14 @@ class Archive:
         scan.side_answers += (answer,)
         self._write_manifest()
 
+    def delete_objection(self, patient):
+        """Delete the rows that say no, and keep the patient's others."""
+        for scan in self._of(patient):
+            scan.is_of_objector = True
+            scan.answers = tuple(answer for answer in scan.answers if answer != "no")
+            scan.side_answers = tuple(answer for answer in scan.side_answers if answer != "no")
+        self._write_manifest()
+
     def deselect(self, patient):
         for scan in self.consenting_of(patient):
             scan.side_answers += ("yes",)
@@ -162,17 +174,20 @@ class Archive:
         self._write_manifest()
 
     def _judge_by_patient(self):
-        objectors = {scan.patient for scan in self.scans if "no" in (*scan.answers, *scan.side_answers)}
+        objectors = self.objectors
         for scan in self.consenting:
             scan.is_of_objector = scan.patient in objectors
             self.changes += scan.is_of_objector
-        refused = [scan for scan in self.scans if scan.patient in objectors and (scan.answers or scan.side_answers)]
-        for colour in {scan.colour for scan in refused}:
-            copies = [scan for scan in self.consenting if scan.colour == colour]
-            if len({scan.patient for scan in (*copies, *refused) if scan.colour == colour}) <= 5:
-                self.changes += len(copies)
-                for scan in copies:
-                    scan.is_copy = True
+        listed = [scan for scan in self.scans if scan.answers or scan.side_answers]
+        owners = [{other.patient for other in listed if other.colour == scan.colour} for scan in listed]
+        reached = {*objectors}
+        while linked := [
+            patients for patients in owners if len(patients) <= 5 and patients & reached and patients - reached
+        ]:
+            reached.update(*linked)
+        for scan in self.consenting:
+            scan.is_copy = scan.patient in reached
+            self.changes += scan.is_copy
 
     def exclude_and_renumber(self, scan):
         """Give the objector's file name to another patient, as an export that numbers its files does."""
@@ -273,6 +288,7 @@ class Archive:
 
     def _write(self, scan):
         pixels = np.full((SIZE, SIZE, 3), (scan.colour, 200 * (scan.colour % 2), 90), np.uint8)
+        pixels[-1, -1, 2] += scan.colour != BLANK  # an image of one colour identifies nobody
         if self._is_dicom:
             write_dicom(scan.path, pixels, PatientID=self._pseudonym(scan), Modality="XC")
         else:

@@ -129,6 +129,8 @@ class History:
                 archive.add_refused_copy(scan)
             case "unselected row" | "unselected refusal" as event:
                 archive.add_unselected_row(scan, "yes" if event == "unselected row" else "no")
+            case "deleted objection":
+                archive.delete_objection(self.random.choice(sorted(archive.objectors & self.witness.seen_objectors)))
             case "deselection":
                 archive.deselect(scan.patient)
             case "next month":
@@ -159,6 +161,12 @@ class History:
         if self.theme != "patients":
             return 4 * ["next month"] if self.theme == "rolling" else []
         events = ["unselected row"]
+        # With few of them, the index takes blanks for copies, but the catalogue does not remember that.
+        if (
+            archive.objectors & self.witness.seen_objectors
+            and sum(scan.colour == BLANK and bool(scan.answers) for scan in archive.scans) > 5
+        ):
+            events += 4 * ["deleted objection"]
         if archive.objections < MAX_OBJECTIONS:
             events += 2 * ["one row refuses", "refused copy"] + ["deselection", "unselected refusal"]
         return events
@@ -290,7 +298,9 @@ def serving(start_receiver, tmp_path, monkeypatch):
     monkeypatch.setattr("tests.peers.serving.Receiver", ScriptedReceiver)
     monkeypatch.setattr("agent.training.image_watch.DAY", 0)
     monkeypatch.setattr("agent.consent.guard.TRAINING_CHECK_SECONDS", 0)
-    monkeypatch.setattr("datavector.data.checks.pixels._check_constant", lambda *_: [])  # every scan is of one colour
+    monkeypatch.setattr(
+        "datavector.data.checks.pixels._check_constant", lambda *_: []
+    )  # every scan is nearly of one colour
     monkeypatch.setattr(Ledger, "recent", lambda *_: [])  # as if a day passed between tasks
     monkeypatch.setattr(ReleaseEvaluator, "_write_local_report", lambda *_: None)  # it would take most of the time
     base = small_base(tmp_path / "base", CLASSES, SIZE)

@@ -1,7 +1,7 @@
 """Watches what an agent reads and sends, by the pixels and the bytes, and asserts the promises about consent.
 
 - No work leaves that has read an excluded image, and no version is evaluated both before and after an exclusion.
-  Under `data.consent`, an image is excluded if any row of its patient refuses.
+  Under `data.consent`, an image is excluded if any row of its patient refuses, or has refused at a check.
 - No work is discarded without a real exclusion or edit.
 - No trained patient is tested.
 """
@@ -10,9 +10,9 @@ import hashlib
 from contextlib import contextmanager
 
 import datavector.training.train
+from agent.catalogue.roster_state import Untrained
 from agent.consent import guard
 from agent.consent.errors import WorkOutdated
-from agent.consent.roster_state import Untrained
 from agent.evaluation import evaluator
 from agent.training import finetune
 from agent.transport import offline_spool
@@ -34,12 +34,14 @@ class Witness:
         images_by_work: what each vector and report has read, by its SHA-256.
         used: the images of all work that has left, and of all personalised fits.
         checked_patients: those whom a check has found in the data.
+        seen_objectors: those whose objections a check has read.
     """
 
     def __init__(self, monkeypatch, archive, meanwhile, on_call):
         self.images_by_work = {}
         self.used = set()
         self.checked_patients = set()
+        self.seen_objectors = set()
         self._archive = archive
         self._meanwhile = meanwhile
         self._on_call = on_call
@@ -120,6 +122,7 @@ class Witness:
         review = check(consent_guard)
         if not self._archive.failing:
             self._changes_at_check = self._archive.changes
+            self.seen_objectors |= self._archive.objectors
         read = {record.path for record in review.current if record.pixels}
         for scan in self._archive.consenting:
             if scan.path in read and scan not in self._archive.failing:
@@ -127,8 +130,8 @@ class Witness:
                 self.checked_patients.add(scan.patient)
         return review
 
-    def _permit(self, permit, *arguments):
-        granted = permit(*arguments)
+    def _permit(self, permit, *arguments, **options):
+        granted = permit(*arguments, **options)
         self._changes_at_permit = self._changes_at_check
         return granted
 
@@ -145,15 +148,7 @@ class Witness:
         has_training = not isinstance(review.roster.state, Untrained)
         assert not (has_training and changes == self._changes_at_roster), "a vector is replaced for no reason"
         self._first_training = None
-        # An edit can end a training whose new images must wait by now. They leave the roster, so their work goes too.
-        has_other_seed = review.roster.settings not in ("", guard.vector_settings_digest(consent_guard._settings))
-        is_edit = bool(review.relabelled) or has_other_seed
-        # So can a kill before the training has begun.
-        is_drawn_again = not has_training and len(listed) < len(review.current)
-        postpones_images = (is_edit or is_drawn_again) and listed.records == review.history.last_samples(review.current)
-        self._changes_at_check -= postpones_images
         draw_up(consent_guard, review, listed, assigned)
-        self._changes_at_check += postpones_images
         has_all_images = len(listed) == len(archive.consenting) and not archive.failing
         self._changes_at_roster = changes if has_all_images else None
 

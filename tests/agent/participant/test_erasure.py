@@ -14,10 +14,9 @@ from PIL import Image
 from typer.testing import CliRunner
 
 from agent import main, runtime
+from agent.catalogue_file import CatalogueLost, ErasureForgotten
 from agent.consent.guard import ConsentGuard
 from agent.data.dataset_check import run_check
-from agent.data.patient_record import ErasureForgotten
-from agent.data.training_history import TrainingHistory
 from agent.identity import Identity
 from agent.participant import personalisation
 from agent.participant.polling import poll_aggregator
@@ -51,6 +50,7 @@ from datavector.utils.disk_reserve import RESERVE_FILE
 from datavector.utils.fs import claim_folder
 from datavector.wire.poll_reply import RetrainingRequest
 from datavector.wire.v1.exchange_pb2 import Erasure, Network
+from tests.agent.catalogue.catalogues import note
 from tests.agent.participant.conftest import skip_retraining
 from tests.agent.participant.test_patient_show import add_patient, back_up, restore
 
@@ -127,6 +127,11 @@ def listed_digests(request):
 
 def missing(hospital, patient):
     return "; ".join(answer(hospital, patient).erasures[-1].missing)
+
+
+def start_new_catalogue(state):
+    state.catalogue.write_text("{")
+    state.new_catalogue_marker.touch()
 
 
 def stop_training(hospital):
@@ -626,7 +631,7 @@ def test_confirmation_names_the_other_ids_that_go_too(alone):
 
 def test_unknown_id_needs_its_option_and_counts_as_held(alone):
     north = alone
-    north.agent.state.patients.unlink()
+    start_new_catalogue(north.agent.state)
     with pytest.raises(DataError, match=UNKNOWN_ID):
         erase(north, "former")
     erase(north, "former", options=[UNKNOWN_ID])
@@ -652,7 +657,7 @@ def test_uploads_that_the_ledger_lacks_are_listed_too(members, receiver, is_reac
     assert request.confirmed
 
 
-@pytest.mark.parametrize("loss", ["backup", "patients.json", "snapshot without a connection"])
+@pytest.mark.parametrize("loss", ["backup", "new catalogue", "snapshot without a connection"])
 def test_agent_that_has_lost_an_erasure_uses_no_image_until_it_is_repeated(members, receiver, trainings, caplog, loss):
     north, _ = members
     state = north.agent.state
@@ -663,8 +668,8 @@ def test_agent_that_has_lost_an_erasure_uses_no_image_until_it_is_repeated(membe
     (request,) = requests(north)
     if loss == "backup":
         restore(state, backup)
-    elif loss == "patients.json":
-        state.patients.write_text("{")
+    elif loss == "new catalogue":
+        start_new_catalogue(state)
     else:
         shutil.rmtree(state.root)
         snapshot.rename(state.root)
@@ -737,7 +742,7 @@ def test_full_state_disk_blocks_no_withdrawal(alone, receiver, monkeypatch, comm
         write_all(*arguments)
 
     patient = pick(alone)
-    assert reserve.stat().st_size > alone.agent.state.patients.stat().st_size
+    assert reserve.stat().st_size > alone.agent.state.catalogue.stat().st_size
     monkeypatch.setattr(disclosure_ledger, "_write_all", write_unless_full)
     erase(alone, patient, days=0) if command == "erase" else withdraw(alone.agent.settings, base_digest="", reason="")
     receiver.reconcile()
@@ -818,13 +823,23 @@ def test_misspelt_id_is_refused_and_a_used_spelling_counts_as_the_patient(alone)
 
 def test_unknown_counts_as_held_although_no_upload_is_named(alone):
     state = alone.agent.state
-    TrainingHistory.read(state).model_copy(update={"whole": False}).write(state)
+    note(state, whole=False)
     assert answer(alone, "former").patient.uploads == []
     assert "permanently withdraws" in erase(alone, "former", options=[UNKNOWN_ID])
 
 
+def test_lost_catalogue_holds_up_no_erasure_and_stays_lost(alone, receiver):
+    patient = pick(alone)
+    alone.agent.state.catalogue.write_text("{")
+    erase(alone, patient, days=0, options=[UNKNOWN_ID])
+    receiver.reconcile()
+    assert (stored_digests(receiver), alone.agent.state.images.exists()) == (set(), False)
+    with pytest.raises(CatalogueLost):
+        alone.run_once()
+
+
 def test_request_is_found_again_although_the_patient_record_was_damaged(alone):
-    alone.agent.state.patients.write_text("{")
+    start_new_catalogue(alone.agent.state)
     erase(alone, "former", options=[UNKNOWN_ID])
     assert len(answer(alone, "former").erasures) == 1
 

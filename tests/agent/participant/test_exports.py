@@ -8,16 +8,16 @@ from PIL import Image
 from agent.consent.errors import ConsentUnknown, StaleMount
 from agent.consent.guard import EARLIER_UPLOADS, UNRECOGNISED_IMAGES, ConsentGuard
 from agent.consent.mounts import CONTAINER_VARIABLE
-from agent.consent.roster import Roster
 from agent.settings import Training
 from agent.training import finetune
 from agent.transport.disclosure_ledger import EntryKind
 from datavector.artifacts.base_model import BaseModelFolder
+from tests.agent.catalogue.catalogues import read_roster
 from tests.files.damage import read_errors
 
 
 def splits(hospital):
-    return [(sample.pixels, sample.split) for sample in Roster.read(hospital.agent.state).samples]
+    return [(sample.pixels, sample.split) for sample in read_roster(hospital.agent.state).samples]
 
 
 def claims_independence(hospital) -> bool:
@@ -138,7 +138,7 @@ def test_new_roster_keeps_the_order_of_renamed_training_images(north, trainings)
     )
     review = guard.check()
     guard.draw_up_roster(review, review.current, review.remaining)
-    assert Roster.read(north.agent.state).images(("train",)) == review.roster.images(("train",))
+    assert read_roster(north.agent.state).images(("train",)) == review.roster.images(("train",))
 
 
 def test_link_without_its_target_is_gone(hospital, tmp_path):
@@ -199,7 +199,7 @@ def test_trained_patient_is_known_by_a_new_pseudonym_after_their_image_has_gone(
     north.write_manifest()
     state = north.agent.state
     guard = ConsentGuard(
-        north.agent.settings, BaseModelFolder.load(state.base(Roster.read(state).base)), north.agent.stop
+        north.agent.settings, BaseModelFolder.load(state.base(read_roster(state).base)), north.agent.stop
     )
     guard.check()
     north.patients[tested.read_bytes()] = north.patients[trained.read_bytes()]

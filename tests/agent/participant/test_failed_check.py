@@ -6,7 +6,6 @@ import pytest
 from PIL import Image
 
 from agent.consent.review import review_images
-from agent.consent.roster import Roster
 from agent.state_folder import AGENT
 from agent.transport.disclosure_ledger import EntryKind
 from agent.withdrawal import withdraw
@@ -69,7 +68,7 @@ def test_upgrade_leaves_out_leaks_and_masks_and_says_why(hospital, monkeypatch, 
         north.run_once()
     state = north.agent.state
     base = BaseModelFolder.load(next(state.root.glob("bases/*/")))
-    review = review_images(state, Roster.read(state), north.agent.settings.data, base, read_only=True)
+    review = review_images(state, north.agent.settings.data, base, read_only=True)
     assert sum(pair.after.split == "test" for pair in review.pairs) == 2
     assert [record.path for record in review.remaining.subset("test")] == north.files[-1:]
     north.run_once()

@@ -7,13 +7,18 @@ import pytest
 from PIL import Image
 
 import datavector.training.train
+from agent.catalogue.roster import Roster
+from agent.catalogue_file import editing_catalogue, read_catalogue
 from agent.consent.errors import ConsentUnknown
 from agent.consent.guard import EARLIER_UPLOADS
 from agent.participant.preparation import preview_images
+from agent.patient.answer import PatientLookup, Verdict
+from agent.patient.readmit import readmit_patient
 from agent.training import retraining
 from aggregator.resources.version import newest_served
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.data import ImageDataset, ImageRecord, parallel_decode
+from datavector.errors import UsageError
 from datavector.wire.causes import Cause
 from tests.agent.participant.test_patient_show import first_in
 
@@ -87,13 +92,13 @@ def test_objection_erases_derived_files(members):
     after = state_files(north)
     unchanged = {name for name in before if before[name] == after.get(name)}
     assert unchanged.isdisjoint(derived)
-    assert unchanged >= {"vector.safetensors", "ledger.jsonl", "taught.json", "training/tuned.safetensors"}
+    assert unchanged >= {"vector.safetensors", "ledger.jsonl", "training/tuned.safetensors"}
     assert any(name.startswith("training/own-") for name in unchanged)
 
 
 @pytest.mark.parametrize("trouble", ["no manifest", "no column", "a third objects"])
 def test_agent_that_cannot_tell_sends_and_discards_nothing(north, trouble, caplog):
-    before = state_files(north)
+    before, roster = state_files(north), read_catalogue(north.agent.state).roster
     manifest = north.folder / "manifest.csv"
     intact = manifest.read_text()
     if trouble == "no manifest":
@@ -104,7 +109,8 @@ def test_agent_that_cannot_tell_sends_and_discards_nothing(north, trouble, caplo
         north.write_manifest(*north.files[::3])
     north.run()
     changed = {name for name, _ in state_files(north).items() ^ before.items()}
-    assert (changed - {"files.json"}, north.status.failure) == (set(), Cause.IMAGES)  # that is a cache of digests
+    assert changed <= {"files.json", "catalogue.sqlite"}  # a cache of digests, and the remembered objections
+    assert (read_catalogue(north.agent.state).roster, north.status.failure) == (roster, Cause.IMAGES)
     assert "consent cannot be checked" in caplog.text
     with pytest.raises(ConsentUnknown):
         north.run_once()
@@ -161,7 +167,8 @@ def test_preflight_erases_nothing_beside_a_running_agent(north, trainings):
 
 
 def test_objection_is_honoured_without_a_roster_as_after_an_upgrade(north, trainings):
-    north.agent.state.roster.unlink()
+    with editing_catalogue(north.agent.state) as catalogue:
+        catalogue.roster = Roster()
     north.write_manifest(trainings[0][0])
     north.run_once()
     assert north.first_vectors == 2
@@ -272,7 +279,55 @@ def test_refusal_of_a_placeholder_id_erases_nothing(north):
     north.patients |= {file.read_bytes(): "unknown" for file in north.files[::4]}
     north.write_manifest(north.files[0])
     north.restart(allow_fewer_images=True)
-    roster = north.agent.state.roster.read_bytes()
+    roster = north.agent.state.catalogue.read_bytes()
     with pytest.raises(ConsentUnknown, match=r"row 2: .*over a fifth"):
         north.run_once()
-    assert north.agent.state.roster.read_bytes() == roster
+    assert north.agent.state.catalogue.read_bytes() == roster
+
+
+def test_objector_stays_out_without_the_row_until_a_readmission(consenting, trainings, caplog):
+    caplog.set_level("INFO")
+    north = consenting("north", watch=True)
+    refused, other = north.files[:2]
+    patient = north.patients[other.read_bytes()] = north.patients[refused.read_bytes()]
+    north.write_manifest(refused)
+    north.restart(test=0)
+    north.run_once()
+    with pytest.raises(UsageError, match="objects"):
+        readmit_patient(north.agent.settings, patient, lambda _: True)
+    refused.unlink()
+    north.write_manifest()
+    north.run_once()
+    assert (north.first_vectors, other in trainings[-1]) == (1, False)
+    assert "1 image of 1 patient whose objection is remembered" in caplog.text
+    readmit_patient(north.agent.settings, patient, lambda _: True)
+    north.run_once()
+    assert other in trainings[-1]
+
+
+def test_dropped_consent_entry_stops_the_agent_until_its_column_is_ignored(consenting, trainings):
+    north = consenting("north", watch=True)
+    north.write_manifest(north.files[0])
+    manifest = north.folder / "manifest.csv"
+    manifest.write_text(manifest.read_text().replace("consent", "research_ok"))
+    north.restart(consent={"research_ok": "yes"})
+    north.run_once()
+    for select in ({}, {"research_ok": "yes"}):
+        north.restart(consent={}, select=select)
+        with pytest.raises(ConsentUnknown, match=r"'research_ok'.*data\.ignore_columns"):
+            north.run_once()
+    north.restart(select={}, ignore_columns=("research_ok",))
+    north.run_once()
+    assert (north.first_vectors, len(trainings)) == (1, 1)
+
+
+def test_patient_of_a_suppressed_class_is_neither_trained_on_nor_recorded(consenting, trainings, caplog):
+    north = consenting("north")
+    rare, *others = [file for file in north.files if file.parent == north.files[0].parent]
+    for file in others[2:]:
+        file.unlink()
+    north.write_manifest()
+    north.run_once()
+    assert {file.parent for file in trainings[0]} == {file.parent for file in north.files} - {rare.parent}
+    assert PatientLookup(north.agent.settings).answer(north.patients[rare.read_bytes()]).verdict is Verdict.NOT_USED
+    assert f"not training on {rare.parent.name}" in caplog.text

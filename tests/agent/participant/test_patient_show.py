@@ -7,8 +7,8 @@ import stat
 
 import pytest
 
-from agent.consent.roster import Roster
-from agent.data.patient_record import Use
+from agent.catalogue.tables import Use
+from agent.catalogue_file import read_catalogue
 from agent.patient.answer import PatientLookup, Verdict
 from agent.patient.show import show_patients
 from agent.releases.personalised_folder import PersonalisedFolder
@@ -45,8 +45,9 @@ def ask(hospital, patient):
 
 def first_in(hospital, split):
     """Return a file of this split, and its patient."""
-    files = {sample.files[0] for sample in Roster.read(hospital.agent.state).samples if sample.split == split}
-    file = next(file for file in hospital.files if path_digest(file) in files)
+    catalogue = read_catalogue(hospital.agent.state)
+    files = {sample.files[0] for sample in catalogue.roster.samples if sample.split == split}
+    file = next(file for file in hospital.files if catalogue.digest(path_digest(file)) in files)
     return file, hospital.patients[file.read_bytes()]
 
 
@@ -122,8 +123,8 @@ def test_answer_changes_nothing_and_no_file_has_an_id(north, capsys):
     answers = [*map(json.loads, capsys.readouterr().out.splitlines())]
     assert [answer["verdict"] for answer in answers] == ["used", "not used", "never seen"]
     assert snapshot() == before
-    assert not [file for file in state.root.glob("*.json*") if b"patient11" in file.read_bytes()]
-    assert stat.S_IMODE(state.patients.stat().st_mode) == 0o600
+    assert not [file for file in state.root.glob("*.*") if b"patient11" in file.read_bytes()]
+    assert stat.S_IMODE(state.catalogue.stat().st_mode) == 0o600
 
 
 def test_other_spelling_is_shown_apart(consenting):
@@ -160,12 +161,23 @@ def test_without_ids_everybody_is_unknown(hospital):
     assert [upload.uses for upload in answer.patient.uploads] == [()]
 
 
-@pytest.mark.parametrize("lost", ["patients.json", "ledger.jsonl"])
-def test_lost_file_leaves_the_unfound_unknown(north, lost):
+@pytest.mark.parametrize(("lost", "verdict"), [("catalogue.sqlite", Verdict.UNKNOWN), ("ledger.jsonl", Verdict.USED)])
+def test_lost_file_leaves_the_unfound_unknown(north, lost, verdict):
     add_patient(north, "waiting")
     _, patient = first_in(north, "train")
     (north.agent.state.root / lost).unlink()
-    assert [ask(north, name).verdict for name in (patient, "waiting")] == [Verdict.USED, Verdict.UNKNOWN]
+    assert [ask(north, name).verdict for name in (patient, "waiting")] == [verdict, Verdict.UNKNOWN]
+
+
+def test_show_records_that_two_ids_were_merged(north):
+    file, _ = first_in(north, "train")
+    add_patient(north, "other")
+    north.patients[file.read_bytes()] = "other"
+    north.write_manifest()
+    show_patients(north.agent.settings, ["other"], as_json=True)
+    file.unlink()
+    north.write_manifest()
+    assert ask(north, "other").verdict is Verdict.USED
 
 
 def test_ledger_without_its_last_upload_does_not_clear_a_patient(north):

@@ -10,8 +10,8 @@ from urllib.request import Request, urlopen
 
 import pytest
 
+from agent.catalogue_file import read_history
 from agent.consent.guard import MODEL_IN_USE
-from agent.data.training_history import TrainingHistory
 from agent.evaluation.evaluate import evaluate
 from agent.participant import personalisation
 from agent.releases.download import verify_download
@@ -26,6 +26,7 @@ from datavector.release import DESCRIPTION_FILE, REPORT_FILE
 from datavector.release.lineage import is_interim, read_description
 from datavector.release.personalised import is_personalised, release_of
 from datavector.utils.fs import write_json
+from tests.agent.catalogue.catalogues import note
 from tests.agent.participant.conftest import skip_retraining
 from tests.datavector.release.pages.page_checks import text_of
 from tests.integration.conftest import CLASSES, draw_images
@@ -217,18 +218,17 @@ def test_personalised_model_is_marked_as_interim_only_while_its_release_is(conse
 def test_release_itself_returns_without_the_setting_without_independence_and_after_a_withdrawal(members, caplog):
     north, _ = members
     state = north.agent.state
-    history = TrainingHistory.read(state)
     changes = {
         "personalised_model is off": lambda: north.configure(personalised_model=False),
-        "may have been trained on": lambda: history.model_copy(update={"whole": False}).write(state),
+        "may have been trained on": lambda: note(state, whole=False),
         "this hospital has withdrawn": lambda: state.ledger.decide(EntryKind.WITHDRAWAL, ""),
     }
     for reason, change in changes.items():
-        history.write(state)
+        note(state, whole=True)
         north.configure(personalised_model=True)
         north.run(1)
         version = folder_of(north).served
-        assert read_description(state.personalised / version)["personalised"]["vector"] == history.delivered
+        assert read_description(state.personalised / version)["personalised"]["vector"] == read_history(state).delivered
         change()
         north.agent.withdrawal_replay.replay_if_due = lambda _: False  # the release stays, as if it lacked the vector
         north.run(2)

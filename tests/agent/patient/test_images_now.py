@@ -10,6 +10,8 @@ import numpy as np
 import pytest
 from PIL import Image
 
+from agent.catalogue.roster_state import Trained
+from agent.catalogue_file import editing_catalogue
 from agent.participant.preparation import adopt_images
 from agent.patient.answer import PatientLookup, Verdict
 from agent.patient.show import read_ids, show_patients
@@ -166,7 +168,9 @@ def test_empty_state_folder_gives_unknown(export):
 def test_json_has_no_warning_and_text_has_no_control_character(export, base, capsys):
     write_manifest(export, "file,patient,label")
     settings = start_agent(export, base)
-    StateFolder(settings.state).patients.write_text("damaged")
+    StateFolder(settings.state).announcement.write_text("damaged")
+    with editing_catalogue(StateFolder(settings.state)) as catalogue:
+        catalogue.roster = catalogue.roster._replace(state=Trained("0"))
     capsys.readouterr()
     show_patients(settings, ["other1", "nobody"], as_json=True)
     assert [json.loads(line)["verdict"] for line in capsys.readouterr().out.splitlines()] == ["not used", "never seen"]

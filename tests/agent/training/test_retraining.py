@@ -6,8 +6,8 @@ from unittest.mock import MagicMock
 import pytest
 from PIL import Image
 
+from agent.catalogue_file import read_history
 from agent.consent.guard import ConsentGuard
-from agent.data.training_history import TrainingHistory
 from agent.metrics import Metrics
 from agent.runtime import Agent
 from agent.state_folder import StateFolder
@@ -242,12 +242,12 @@ def test_replaced_vector_is_retrained_with_new_seed_when_images_return(receiver,
 def test_history_is_incomplete_after_training_by_older_agent(receiver, make_hospital):
     north, inputs = make_hospital("north")
     first = contribute_as_usual(north, inputs)
-    assert TrainingHistory.read(north.state).whole
-    kept = north.state.training_history.read_bytes()
+    assert read_history(north.state).whole
+    kept = north.state.catalogue.read_bytes()
     contribute_as_usual(north, with_images(inputs, inputs.images.records[3:]))
-    north.state.training_history.write_bytes(kept)  # as an older agent leaves it
+    north.state.catalogue.write_bytes(kept)  # as a restore of that file alone leaves it
     assert contribute_as_usual(north, inputs).sha256 != first.sha256
-    assert not TrainingHistory.read(north.state).whole
+    assert not read_history(north.state).whole
 
 
 @pytest.mark.parametrize(("sent_today", "expected"), [(3, ["small-1"]), (4, [])])

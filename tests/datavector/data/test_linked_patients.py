@@ -5,14 +5,14 @@ import numpy as np
 import pytest
 from PIL import Image
 
+from agent.catalogue.tables import Catalogue
 from agent.data.splits import split_for_training
-from agent.data.training_history import EMPTY
 from agent.settings import AgentSettings, Data
-from agent.state_folder import StateFolder
 from datavector.base_creation.warm_start import read_labelled_split
 from datavector.data import CheckResult, ImageDataset, ManifestOptions, check_dataset
 from datavector.labels import Classes
 from datavector_trials.simulation.inputs.partition import Sources, read_partition
+from tests.agent.catalogue.catalogues import record_training
 from tests.agent.data.checking import INPUT
 from tests.files.dicom import write_dicom
 
@@ -24,8 +24,8 @@ def noise(seed: int) -> np.ndarray:
     return np.random.default_rng(seed).integers(0, 255, (16, 16), dtype=np.uint8)
 
 
-def split(images: ImageDataset, state: StateFolder | None = None) -> ImageDataset:
-    return split_for_training(images.identified(INPUT), Data(path=images.source), 0, None, state)
+def split(images: ImageDataset, catalogue: Catalogue | None = None) -> ImageDataset:
+    return split_for_training(images.identified(INPUT), Data(path=images.source), 0, None, None, catalogue)
 
 
 def check(folder: Path) -> CheckResult:
@@ -117,9 +117,9 @@ def test_stored_split_moves_no_image_and_tests_no_person_who_trains(tmp_path):
     write_visits(tmp_path / "data")
     listed = ImageDataset.read(tmp_path / "data", OPTIONS).identified(INPUT)
     stored = listed.with_splits(validation=0.15, seed=0, test=0.2, train_on_validation=True)
-    state = StateFolder(tmp_path / "state")
-    EMPTY.model_copy(update={"joins_by_headers": False}).after_training(stored, tmp_path, "0").write(state)
-    images = split(listed, state)
+    catalogue = record_training(Catalogue(), stored, tmp_path)
+    catalogue.note(joins_by_headers=False)
+    images = split(listed, catalogue)
     assert images.subset("train").records == stored.subset("train").records
     trained = persons({record.path.stem for record in stored.subset("train")})
     sound = [record for record in stored.subset("test") if not persons({record.path.stem}) & trained]

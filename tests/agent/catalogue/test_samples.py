@@ -4,18 +4,22 @@ from pathlib import Path
 
 import pytest
 
-from agent.consent.samples import follow, list_records, match_samples
+from agent.catalogue import samples
+from agent.catalogue.samples import list_records, match_samples
+from agent.catalogue.tables import Catalogue
 from datavector.data import ImageId, ImageRecord
+from datavector.data.image_identity import ANY_INPUT
+from tests.agent.catalogue.catalogues import follow
 
 
-def listings(text):
+def listings(catalogue, text):
     """Each word is FILES:PIXELS:PATIENT, with a character for each image. The pixels `?` cannot be read."""
     records = []
     for names, contents, patient in (word.split(":") for word in text.split()):
         ids = tuple(ImageId() if pixels == "?" else ImageId(pixels, "", (0, 0, 0)) for pixels in contents)
         others = tuple((Path(name), 0) for name in names[1:])
         records.append(ImageRecord(Path(names[0]), ("nevus",), "", patient, extra_images=others, ids=ids))
-    return list_records(records)
+    return list_records(follow(catalogue, records), records)
 
 
 CHANGES = {  # the records before and after, and the first file of each earlier one
@@ -41,17 +45,20 @@ CHANGES = {  # the records before and after, and the first file of each earlier 
 @pytest.mark.parametrize("change", CHANGES)
 def test_samples_are_matched_one_to_one(change):
     before, after, expected = CHANGES[change]
-    matching = match_samples([listing.sample for listing in listings(before)], listings(after))
+    catalogue = Catalogue()
+    matching = match_samples([listing.sample for listing in listings(catalogue, before)], listings(catalogue, after))
     assert "".join(listing.record.path.name if listing else "-" for listing in matching.listings) == expected
 
 
 def test_twin_that_is_not_on_the_roster_does_not_stand_in_for_an_objector():
-    objector, _ = listings("1:a:A 2:a:B")
-    assert match_samples([objector.sample], listings("3:a:B")).missing == [objector.sample]
+    catalogue = Catalogue()
+    objector, _ = listings(catalogue, "1:a:A 2:a:B")
+    assert match_samples([objector.sample], listings(catalogue, "3:a:B")).missing == [objector.sample]
 
 
 def test_renamed_case_keeps_the_order_of_its_images():
-    (before,), (after,) = map(listings, ("123:abc:A", "456:cab:B"))
-    sample, record = follow(before.sample, after, unread=set())
+    catalogue = Catalogue()
+    (before,), (after,) = (listings(catalogue, text) for text in ("123:abc:A", "456:cab:B"))
+    sample, record = samples.follow(follow(catalogue, [after.record]), before.sample, after, ANY_INPUT)
     assert [path.name for path, _ in record.image_refs] == ["5", "6", "4"]
     assert (sample.images, sample.is_edited) == (before.sample.images, False)

@@ -8,19 +8,20 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from agent.data.file_digests import FileDigests, file_tails
-from agent.data.patient_recognition import Role
+from agent.catalogue.roles import find_roles, may_be_recompressed, name_clues
+from agent.catalogue.tables import Catalogue, Role
+from agent.catalogue_file import editing_catalogue, is_history_whole, read_catalogue, read_history, update_catalogue
 from agent.data.splits import assign_splits, choose_test_fraction
-from agent.data.training_history import EMPTY, TrainingHistory
-from agent.migrations import read_history
+from agent.migrations import _hash_tail
 from agent.settings import AgentSettings
 from agent.state_folder import StateFolder
-from datavector.artifacts.base_model import Input
 from datavector.artifacts.training_recipe import Recipe
 from datavector.data import ImageDataset, ImageId, ImageRecord
-from datavector.data.image_identity import short_digest
+from datavector.data.image_identity import ANY_INPUT, KnownFiles
 from datavector.labels import Classes
 from datavector.utils.fs import write_json
+from tests.agent.catalogue import catalogues
+from tests.agent.catalogue.catalogues import follow
 from tests.agent.conftest import DAMAGED_JSON, make_agent_settings
 
 CLASSES = Classes("abc")
@@ -29,24 +30,34 @@ CLASSES = Classes("abc")
 def make_records(root: Path, patients: int) -> list[ImageRecord]:
     """Return one record per patient, with `patients` patients in each class."""
     return [
-        ImageRecord(root / label / f"{number}" / "1.jpg", (label,), "", f"{label}{number}")
+        ImageRecord(
+            root / label / f"{number}" / "1.jpg", (label,), "", f"{label}{number}", ids=(ImageId(f"{label}{number}"),)
+        )
         for label in CLASSES
         for number in range(patients)
     ]
 
 
+def split(images: ImageDataset, settings: AgentSettings, recipe: Recipe) -> ImageDataset:
+    catalogue = read_catalogue(StateFolder(settings.state))
+    follow(catalogue, images)
+    return assign_splits(images, settings, recipe, catalogue)
+
+
 def split_records(records: list[ImageRecord], settings: AgentSettings) -> dict[str, list[ImageRecord]]:
-    images = assign_splits(ImageDataset(records, CLASSES), settings, Recipe(trains_on_validation=False))
+    images = split(ImageDataset(records, CLASSES), settings, Recipe(trains_on_validation=False))
     return {name: [*images.subset(name).records] for name in ("train", "val", "test")}
 
 
+def store_training(settings: AgentSettings, images: ImageDataset) -> None:
+    with editing_catalogue(StateFolder(settings.state)) as catalogue:
+        catalogues.record_training(catalogue, images, settings.require_data().folder)
+
+
 def record_training(settings: AgentSettings, records: list[ImageRecord]) -> dict[str, list[ImageRecord]]:
-    """Split the records, add the training and validation splits to the history, and return all splits."""
+    """Split the records, record the training and validation splits, and return all splits."""
     splits = split_records(records, settings)
-    state = StateFolder(settings.state)
-    TrainingHistory.read(state).after_training(
-        ImageDataset(splits["train"] + splits["val"]), settings.require_data().folder, "0" * 64
-    ).write(state)
+    store_training(settings, ImageDataset(splits["train"] + splits["val"]))
     return splits
 
 
@@ -88,10 +99,16 @@ def patients(text: str, split: str = "") -> list[ImageRecord]:
     ]
 
 
-def history_of(trained: str, held_out: str = "", history: TrainingHistory = EMPTY) -> TrainingHistory:
-    return history.after_training(
-        ImageDataset(patients(trained, "train") + patients(held_out, "test")), Path(), trained
-    )
+def history_of(trained: str, held_out: str = "", history: Catalogue | None = None) -> Catalogue:
+    images = ImageDataset(patients(trained, "train") + patients(held_out, "test"))
+    return catalogues.record_training(history or Catalogue(), images)
+
+
+def find_splits(history: Catalogue, export: str) -> list[set[str]]:
+    """Return who counts as trained, and who as held out."""
+    follow(history, patients(export))
+    roles = find_roles(history, patients(export), Path())
+    return [{name for name in roles if roles[name] in side} for side in ((Role.TRAINED, Role.TWIN), (Role.HELD_OUT,))]
 
 
 EXPORTS = {  # after a training on A:ax B:b that held out C:cx D:d; then who counts as trained, and as held out
@@ -110,18 +127,18 @@ EXPORTS = {  # after a training on A:ax B:b that held out C:cx D:d; then who cou
 @pytest.mark.parametrize("export", EXPORTS)
 def test_history_recognises_patients_by_their_images(export: str) -> None:
     current, *expected = EXPORTS[export]
-    splits = history_of("A:ax B:b", "C:cx D:d").find_splits(patients(current), Path())
-    assert [{path.name[0] for path, _ in images} for images in splits] == [*map(set, expected)]
+    assert find_splits(history_of("A:ax B:b", "C:cx D:d"), current) == [*map(set, expected)]
 
 
 def test_running_numbers_that_move_up_at_the_end_keep_the_test_split() -> None:
     history = history_of("1:a 2:b 3:c 4:d 5:e 7:g", "6:f")
-    assert history.find_splits(patients("1:a 2:b 3:c 4:d 5:f 6:g"), Path())[1] == {(Path("5f.png"), 0)}
+    assert find_splits(history, "1:a 2:b 3:c 4:d 5:f 6:g")[1] == {"5"}
 
 
 def test_history_keeps_a_new_pseudonym_after_the_image_is_gone() -> None:
-    history, _ = history_of("A:a B:b").follow(patients("E:a F:b"))
-    assert history.find_splits(patients("E:n"), Path())[0] == {(Path("En.png"), 0)}
+    history = history_of("A:a B:b")
+    follow(history, patients("E:a F:b"))
+    assert find_splits(history, "E:n")[0] == {"E"}
 
 
 @pytest.mark.parametrize(
@@ -139,28 +156,19 @@ def test_history_keeps_a_new_pseudonym_after_the_image_is_gone() -> None:
     ],
 )
 def test_history_is_incomplete_if_over_a_fifth_vanish_and_unknown_patients_appear(current: str, is_whole: bool) -> None:
-    history, _ = history_of("A:abc B:d C:e").follow(patients(current))
-    assert history.whole == is_whole
+    assert may_be_recompressed(follow(history_of("A:abc B:d C:e"), patients(current))) != is_whole
 
 
 def test_rolling_export_keeps_the_history_complete_but_mends_no_incomplete_one() -> None:
     months = [f"{pixels.upper()}:{pixels}" for pixels in "abcdefghij"]
-    history = EMPTY
+    history = Catalogue()
     for first in range(7):
         export = " ".join(months[first : first + 4])
-        history = history_of(export, history=history.follow(patients(export))[0])
-    assert history.whole
-    assert history.find_splits(patients("A:z J:j N:n"), Path())[0] == {(Path("Az.png"), 0), (Path("Jj.png"), 0)}
-    assert not history.model_copy(update={"whole": False}).follow(patients(export))[0].whole
-
-
-def test_removed_images_are_reported_until_withdrawal() -> None:
-    history = history_of("A:a B:b C:c")
-    assert history.has_removed_images(patients("A:b B:c C:n"))
-    assert not history.has_removed_images(patients("X:a Y:b Z:c"))
-    after = history_of("B:b C:c", history=history.after_withdrawal())
-    assert not after.has_removed_images(patients("B:b C:c"))
-    assert after.find_splits(patients("X:a"), Path())[0], "other hospitals' models may have learned from it"
+        assert is_history_whole(follow(history, patients(export)))
+        history_of(export, history=history)
+    assert find_splits(history, "A:z J:j N:n")[0] == {"A", "J"}
+    history.note(whole=False)
+    assert not is_history_whole(follow(history, patients(export)))
 
 
 def test_older_history_gains_the_pixels_of_renamed_files(tmp_path: Path) -> None:
@@ -174,36 +182,28 @@ def test_older_history_gains_the_pixels_of_renamed_files(tmp_path: Path) -> None
 
     state = StateFolder(tmp_path)
     trained, tested = write("12", ["train", "test"]).records
-    files = FileDigests(tmp_path)
-    old = {
-        "format": "datavector-taught/1",
-        "images": [*files.of([trained])],
-        "held_out": [*files.of([tested])],
-        "unrevoked": [f"{short_digest('file', '1.png')}={tail}" for tail in file_tails([trained])],
-    }
-    write_json(state.training_history, old)
-    records = write("213", 3 * [""]).identified(Input(8, (0.5,) * 3, (0.5,) * 3)).records
-    history, recognition = read_history(state, records, tmp_path).follow(records)
-    assert [recognition.records(role) for role in (Role.TRAINED, Role.HELD_OUT)] == [records[:1], records[1:2]]
-    assert (history.has_removed_images(records), history.has_removed_images(records[1:])) == (False, True)
+    images, held_out = ([*name_clues([record], tmp_path), _hash_tail(record.path)] for record in (trained, tested))
+    write_json(tmp_path / "taught.json", {"format": "datavector-taught/1", "images": images, "held_out": held_out})
+    listed = write("213", 3 * [""]).identified(ANY_INPUT)
+    catalogue = read_catalogue(state)
+    update_catalogue(state, catalogue, listed, KnownFiles(), tmp_path)
+    assert [*find_roles(catalogue, listed).values()] == [Role.TRAINED, Role.HELD_OUT, Role.UNKNOWN]
 
 
 @pytest.mark.parametrize("content", DAMAGED_JSON)
 def test_corrupt_history_file_reads_as_empty_and_incomplete(tmp_path: Path, content: bytes) -> None:
-    StateFolder(tmp_path).training_history.write_bytes(content)
-    history = TrainingHistory.read(StateFolder(tmp_path))
-    assert not history.images
-    assert not history.whole
+    (tmp_path / "taught.json").write_bytes(content)
+    assert not read_catalogue(StateFolder(tmp_path)).images
+    assert not read_history(StateFolder(tmp_path)).whole
 
 
 def test_patient_trained_under_new_recipe_is_not_tested_under_older_recipe(tmp_path: Path) -> None:
     settings = make_agent_settings(tmp_path, tmp_path / "data")
     records = make_records(tmp_path / "data", 1000)
-    split = assign_splits(ImageDataset(records, CLASSES), settings, Recipe())
-    state = StateFolder(settings.state)
-    TrainingHistory.read(state).after_training(split.subset("train"), tmp_path / "data", "0" * 64).write(state)
-    assert len(split.subset("test")) == 399
-    assert split_records(records, settings)["test"] == split.subset("test").records
+    images = split(ImageDataset(records, CLASSES), settings, Recipe())
+    store_training(settings, images.subset("train"))
+    assert len(images.subset("test")) == 399
+    assert split_records(records, settings)["test"] == images.subset("test").records
 
 
 def test_trained_patient_later_marked_as_test_is_excluded_from_all_splits(tmp_path: Path) -> None:
@@ -223,12 +223,12 @@ def test_limited_test_split_keeps_its_patients_when_the_data_double(tmp_path: Pa
     recipe = Recipe()
     state = StateFolder(settings.state)
     first, doubled = (ImageDataset(make_records(tmp_path / "data", count), CLASSES) for count in (1000, 2000))
-    before = assign_splits(first, settings, recipe)
+    before = split(first, settings, recipe)
     fraction = choose_test_fraction(first, settings.require_data(), recipe, state)
     state.training.mkdir(parents=True)
     state.test_split_marker.write_text(str(fraction))
-    TrainingHistory.read(state).after_training(before.subset("train"), tmp_path / "data", "0" * 64).write(state)
-    kept = {*before.subset("test")} & {*assign_splits(doubled, settings, recipe).subset("test")}
+    store_training(settings, before.subset("train"))
+    kept = {*before.subset("test")} & {*split(doubled, settings, recipe).subset("test")}
     assert len(kept) > 0.9 * len(before.subset("test"))
 
 
@@ -243,7 +243,7 @@ def test_splits_that_share_patients_stay_the_same_after_training(tmp_path: Path)
 
 
 def test_patient_with_only_a_copy_of_a_training_image_is_in_no_older_test_split(tmp_path: Path) -> None:
-    TrainingHistory(format="datavector-taught/1").write(StateFolder(tmp_path))
+    catalogues.note(StateFolder(tmp_path), joins_patients=False, joins_by_headers=False)
     settings = make_agent_settings(tmp_path, tmp_path / "data")
     records = [replace(record, ids=(ImageId(record.group, "tags"),)) for record in make_records(tmp_path / "data", 30)]
     before = split_records(records, settings)

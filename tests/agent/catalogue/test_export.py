@@ -2,44 +2,28 @@
 
 import random
 
-import numpy as np
 import pytest
-from PIL import Image
 
-from agent.data.patient_record import PatientRecord
-from agent.patient.exclusion import Exclusion
-from datavector.data import ImageDataset, ImageRecord
-from datavector.data.image_identity import ANY_INPUT
+from agent.catalogue.database import serialize
+from tests.agent.catalogue.conftest import BLANK
 
-BLANK = 0
 ERASED = 5
 OTHERS = {f"p{number}": [number] for number in range(1, 21) if number != ERASED}
 
 
 @pytest.fixture
-def excluded(tmp_path):
+def excluded(hospital):
     """A function that takes an export, as {ID: numbers of images}, and returns the IDs that are left out.
 
     Before, patient p5 was erased, who had image 5.
     """
-    record = PatientRecord()
-
-    def read(export):
-        records = []
-        for patient, numbers in export.items():
-            for number in numbers:
-                pixels = np.random.default_rng(number).integers(256, size=(8, 8), dtype=np.uint8) * (number != BLANK)
-                Image.fromarray(pixels).save(path := tmp_path / f"{patient}-{number}.png")
-                records.append(ImageRecord(path, ("a",), group=patient))
-        return ImageDataset(records).identified(ANY_INPUT)
 
     def excluded(export):
-        return export.keys() - {image.group for image in record.without_erased(read(export))}
+        used = hospital.export([(patient, number) for patient, numbers in export.items() for number in numbers])
+        return export.keys() - {patient for patient, _ in used}
 
-    record.add_patients(read(OTHERS | {"p5": [ERASED]}).records)
-    digest = record.digest("p5")
-    spellings, images, _ = record.patients[digest]
-    record.exclusions = [Exclusion(erasure="a", named={digest}, ids={digest}, spellings=spellings, images=images)]
+    excluded(OTHERS | {"p5": [ERASED]})
+    hospital.erase("p5")
     return excluded
 
 
@@ -84,3 +68,23 @@ def test_two_swapped_ids_do_not_free_the_patients(excluded):
 
 def test_record_that_is_merged_into_the_patients_is_excluded(excluded):
     assert excluded({name: images for name, images in OTHERS.items() if name != "p6"} | {"p5": [6]}) == {"p5"}
+
+
+def test_new_pseudonyms_keep_all_numbers_and_the_size(excluded, hospital):
+    def describe():
+        return [(image.pixels, image.patient) for image in hospital.catalogue.images], len(
+            serialize(hospital.catalogue)
+        )
+
+    before = describe()
+    for export in range(8):
+        assert excluded({f"e{export}x{number}": [number] for number in range(1, 21)}) == {f"e{export}x{ERASED}"}
+    assert describe() == before
+
+
+def test_unchanged_export_changes_nothing(hospital):
+    rows = [("A", 1), ("B", 1), ("B", 2), ("C", 3, "no"), *((f"p{number}", BLANK) for number in range(20))]
+    hospital.export(rows)
+    before = hospital.catalogue
+    hospital.export(rows)
+    assert hospital.catalogue == before

@@ -1,0 +1,60 @@
+"""The catalogue's file, and what the agent does without it."""
+
+import sqlite3
+from contextlib import closing
+
+import pytest
+
+from agent.catalogue_file import CatalogueLost, editing_catalogue, read_catalogue, read_history, record_lost_uploads
+from agent.migrations import migrate
+from agent.state_folder import StateFolder
+from agent.transport.disclosure_ledger import EntryKind
+
+
+@pytest.fixture
+def state(hospital, tmp_path):
+    state = StateFolder(tmp_path / "state")
+    state.root.mkdir()
+    migrate(state)
+    hospital.export([(f"patient{number}", number, "yes" if number > 1 else "no") for number in range(1, 20)])
+    with editing_catalogue(state) as catalogue:
+        vars(catalogue).update(vars(hospital.catalogue))
+    with state.ledger.sending(EntryKind.VECTOR, to="aggregator", base="base", sha256="0" * 64):
+        pass
+    return state
+
+
+def test_file_is_a_private_database_without_ids(state):
+    with closing(sqlite3.connect(state.catalogue)) as database:
+        assert database.execute("SELECT count(*) FROM image JOIN alias USING (id)").fetchone() == (19,)
+    assert b"patient1" not in state.catalogue.read_bytes()
+    assert state.catalogue.stat().st_mode & 0o777 == 0o600
+
+
+def test_backup_that_has_begun_is_not_changed_by_a_transaction(state):
+    before = state.catalogue.read_bytes()
+    with state.catalogue.open("rb", buffering=0) as file:
+        record_lost_uploads(state)
+        assert file.read() == before != state.catalogue.read_bytes()
+
+
+def test_failed_transaction_changes_nothing(state):
+    before = read_catalogue(state)
+    with pytest.raises(KeyError), editing_catalogue(state) as catalogue:
+        catalogue.aliases.pop(catalogue.objections.pop().id + "?")
+    assert read_catalogue(state) == before
+
+
+@pytest.mark.parametrize("length", [None, 0, 50, 9000, -4096])
+def test_lost_catalogue_stops_the_agent_until_a_person_starts_a_new_one(state, length):
+    content = state.catalogue.read_bytes()
+    state.catalogue.unlink() if length is None else state.catalogue.write_bytes(content[:length])
+    migrate(state)
+    record_lost_uploads(state)
+    with pytest.raises(CatalogueLost) as raised:
+        read_catalogue(state)
+    assert f"touch {state.new_catalogue_marker}" in raised.value.remedy
+    state.new_catalogue_marker.touch()
+    record_lost_uploads(state)
+    assert (read_catalogue(state).objections, read_history(state).whole) == ([], False)
+    assert not state.new_catalogue_marker.exists()
