@@ -20,8 +20,8 @@ from agent.catalogue.objections import Bar, bar_people, update_objections, witho
 from agent.catalogue.roles import may_be_recompressed
 from agent.catalogue.roster import Roster
 from agent.catalogue.tables import Catalogue, Gap, History
-from agent.patient.request import ErasureRequest, read_erasures
 from agent.state_folder import StateFolder
+from agent.transport.erasure_request import ErasureRequest, read_erasures
 from datavector.data import ImageDataset
 from datavector.data.image_identity import KnownFiles
 from datavector.errors import DataVectorError

@@ -284,8 +284,8 @@ def patient_erase(
     """Exclude patients for good, and have the uploads that may hold them replaced and withdrawn."""
     from agent.patient.erase import erase_patients
     from agent.patient.plan import Order
-    from agent.patient.request import OTHER_PERSON, UNKNOWN_ID
     from agent.patient.show import read_ids
+    from agent.transport.erasure_request import OTHER_PERSON, UNKNOWN_ID
 
     options = [OTHER_PERSON] * other_person + [UNKNOWN_ID] * unknown_id
     ids = [patient for argument in patients for patient in read_ids(argument)]

@@ -11,7 +11,6 @@ from agent.consent.mounts import remember_mounts
 from agent.migrations import migrate
 from agent.participant import Loop, Participant
 from agent.participant.preparation import check_this_machine, prepare, preview_images
-from agent.patient.request import read_erasures
 from agent.patient.scheduling import keep_deadlines, repeat_withdrawals, unconfirmed_deadline
 from agent.releases.revocation import check_held_models, end_models, held_versions
 from agent.runtime import exit_on_signal, lock_state_folder, open_agent, require_connection
@@ -19,6 +18,7 @@ from agent.settings import AgentSettings
 from agent.state_folder import StateFolder
 from agent.training import preflight
 from agent.training.limits import describe_base_obstacle, lacks_noise
+from agent.transport.erasure_request import read_erasures
 from datavector.errors import DataVectorError, Interrupted, UsageError
 from datavector.utils.console import print_line
 from datavector.utils.log import configure_logging

@@ -30,9 +30,9 @@ from agent.catalogue.roster import Roster, Sample
 from agent.catalogue.roster_state import Abandoned, Outdated, RosterState, Trained, TrainingBegun, Untrained
 from agent.catalogue.samples import Listing
 from agent.catalogue.tables import Alias, Catalogue, Clue, Exclusion, Gap, History, Image, Role, Selection, Use, Work
-from agent.patient.request import OTHER_PERSON, UNKNOWN_ID, ErasureRequest, read_erasures
 from agent.settings import Data
 from agent.state_folder import AGENT, OLD_RECORDS, StateFolder
+from agent.transport.erasure_request import OTHER_PERSON, UNKNOWN_ID, ErasureRequest, read_erasures
 from agent.transport.offline_spool import discard_spooled_work
 from datavector.artifacts.base_model import Input
 from datavector.data import RASTER_EXTENSIONS, VIDEO_EXTENSIONS, VOLUME_EXTENSIONS, ImageRecord, extension

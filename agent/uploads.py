@@ -4,9 +4,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from agent.identity import Identity
-from agent.patient.request import ErasureRequest, read_erasures
 from agent.state_folder import StateFolder
 from agent.transport.disclosure_ledger import Entry, EntryKind
+from agent.transport.erasure_request import ErasureRequest, read_erasures
 from datavector.artifacts.vector import vector_name
 
 

@@ -9,9 +9,9 @@ from typing import Literal
 
 import pydantic
 
-from agent.patient.request import read_erasures
 from agent.state_folder import StateFolder
 from agent.transport.disclosure_ledger import EntryKind
+from agent.transport.erasure_request import read_erasures
 from datavector.utils.fs import write_json
 
 # When the hospital corrects labels, the agent asks to evaluate earlier model versions again, but only the newest ones,

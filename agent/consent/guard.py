@@ -49,8 +49,7 @@ from agent.transport.client import Client
 from agent.transport.disclosure_ledger import EntryKind, timestamp
 from agent.transport.offline_spool import discard_spooled_work
 from datavector.artifacts.base_model import BaseModelFolder
-from datavector.data import ImageDataset, WarningNote, is_image_folder
-from datavector.data.checks.class_counts import trainable_classes
+from datavector.data import ImageDataset, WarningNote, is_image_folder, trainable_classes
 from datavector.data.image_identity import short_digest
 from datavector.errors import DataVectorError, ImagesChanged, Interrupted
 from datavector.training.settings import TrainSettings

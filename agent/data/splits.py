@@ -11,8 +11,7 @@ from agent.settings import AgentSettings, Data
 from agent.state_folder import StateFolder
 from datavector.artifacts.base_model import Input
 from datavector.artifacts.training_recipe import Recipe
-from datavector.data import ImageDataset, ImageRecord, sufficient_test_fraction
-from datavector.data.checks.class_counts import trainable_classes
+from datavector.data import ImageDataset, ImageRecord, sufficient_test_fraction, trainable_classes
 from datavector.data.image_identity import KnownFiles, short_digest
 from datavector.data.linked_patients import join_patients, restore_patients, without_leaks
 from datavector.utils.console import format_count

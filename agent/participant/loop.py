@@ -22,10 +22,10 @@ from agent.participant.failures import Activity, NotTrained, Reaction, Retry, Ta
 from agent.participant.phases import Participating, Paused, StandingBy, Starting, Uploading
 from agent.participant.polling import poll_aggregator
 from agent.participant.tasks import Participant
-from agent.patient.request import read_erasures
 from agent.patient.scheduling import RETRYABLE_ERRORS, keep_deadlines, repeat_withdrawals
 from agent.releases.revocation import check_held_models
 from agent.training.retraining import delete_retraining_files
+from agent.transport.erasure_request import read_erasures
 from datavector.errors import (
     AlreadyWithdrawn,
     BaseModelError,

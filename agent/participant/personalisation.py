@@ -18,7 +18,6 @@ from agent.consent.guard import ConsentGuard
 from agent.data.splits import is_test_split_independent
 from agent.data.training_history import delivered_vectors, has_complete_history
 from agent.participant.phases import Participating, Phase, StandingBy
-from agent.patient.request import is_listed
 from agent.releases.confirmation import write_confirmation
 from agent.releases.download import ReleaseDownload, verify_download
 from agent.releases.judgements import WAY_BACK, judge
@@ -30,6 +29,7 @@ from agent.runtime import Agent
 from agent.state_folder import StateFolder
 from agent.training.finetune import load_images
 from agent.transport.client import safe_join
+from agent.transport.erasure_request import is_listed
 from datavector.data import ImageDataset
 from datavector.data.image_identity import short_digest
 from datavector.errors import CertificateError, NotReady

@@ -38,7 +38,6 @@ from agent.participant.phases import (
     Uploading,
 )
 from agent.participant.preparation import adopt_images, find_current_policy, prepare, require_decodable
-from agent.patient.request import read_erasures
 from agent.patient.scheduling import catch_up
 from agent.runtime import Agent, policy_name
 from agent.state_folder import read_stored
@@ -50,6 +49,7 @@ from agent.training.limits import describe_base_obstacle, describe_limits, lacks
 from agent.training.retraining import delete_retraining_files, describe_start, retrain
 from agent.training.time_window import is_within_hours, must_wait
 from agent.transport.disclosure_ledger import FORMER_GUEST, FORMER_GUEST_REMEDY
+from agent.transport.erasure_request import read_erasures
 from agent.transport.withdrawal_replay import DAY, HOUR
 from datavector.data import describe_training_minimum
 from datavector.errors import UnreadableData

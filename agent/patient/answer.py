@@ -16,9 +16,9 @@ from agent.catalogue_file import forgotten_erasures, is_history_whole
 from agent.patient.erasure_record import UNLISTED, ErasureRecord, unlisted_uploads
 from agent.patient.finding import Finding, Fit
 from agent.patient.listing import Listing
-from agent.patient.request import UNKNOWN_ID, read_erasures
 from agent.settings import AgentSettings
 from agent.state_folder import StateFolder
+from agent.transport.erasure_request import UNKNOWN_ID, read_erasures
 from agent.uploads import list_uploads
 from datavector.data.patient_identity import id_keys, indexed_forms
 from datavector.release.personalised import is_personalised

@@ -14,12 +14,12 @@ from agent.patient.answer import PatientLookup
 from agent.patient.consequences import describe_consequences
 from agent.patient.erasure_record import describe_other_date
 from agent.patient.plan import Order, Plan
-from agent.patient.request import UNKNOWN_ID, ErasureRequest, read_erasures
 from agent.patient.scheduling import catch_up, send_withdrawals
 from agent.releases.revocation import end_models
 from agent.runtime import connect, open_agent
 from agent.settings import AgentSettings
 from agent.state_folder import StateFolder
+from agent.transport.erasure_request import UNKNOWN_ID, ErasureRequest, read_erasures
 from agent.withdrawal import WITHDRAW_RETRY_SECONDS
 from datavector.errors import DataError, DataVectorError, Refused
 from datavector.utils.console import format_list, print_line

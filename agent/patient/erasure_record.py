@@ -5,8 +5,8 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 
 from agent.patient.finding import Finding
-from agent.patient.request import ErasureRequest
 from agent.state_folder import StateFolder
+from agent.transport.erasure_request import ErasureRequest
 from agent.uploads import Upload, is_listed_by
 from agent.withdrawal import own_model_files
 from datavector.utils.clock import utc_now

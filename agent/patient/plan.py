@@ -11,9 +11,9 @@ from agent.catalogue.tables import Exclusion
 from agent.catalogue_file import forgotten_erasures
 from agent.patient.answer import SPELLING_USED, Answer, PatientLookup
 from agent.patient.erasure_record import unlisted_uploads
-from agent.patient.request import NO_DATE, OTHER_PERSON, UNKNOWN_ID, ErasureRequest
 from agent.patient.scheduling import own_bases, unknown_uploads
 from agent.transport.disclosure_ledger import timestamp
+from agent.transport.erasure_request import NO_DATE, OTHER_PERSON, UNKNOWN_ID, ErasureRequest
 from agent.uploads import Upload
 from datavector.errors import DataError, UsageError
 from datavector.wire.v1.exchange_pb2 import Account

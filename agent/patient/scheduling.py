@@ -14,7 +14,6 @@ from datetime import datetime, timedelta
 
 from agent.catalogue_file import record_lost_uploads
 from agent.identity import has_other_name, record_withdrawn
-from agent.patient.request import ErasureRequest, read_erasures
 from agent.releases.personalised_folder import PersonalisedFolder
 from agent.releases.revocation import end_models
 from agent.runtime import Agent, policy_name
@@ -22,6 +21,7 @@ from agent.settings import AgentSettings
 from agent.state_folder import StateFolder
 from agent.transport.client import Client
 from agent.transport.disclosure_ledger import EntryKind, Ledger
+from agent.transport.erasure_request import ErasureRequest, read_erasures
 from datavector.artifacts.vector import vector_name
 from datavector.errors import (
     ArtifactError,

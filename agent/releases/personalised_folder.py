@@ -15,8 +15,8 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 from pathlib import Path
 
-from agent.patient.request import overdue_vectors
 from agent.transport.disclosure_ledger import Ledger
+from agent.transport.erasure_request import overdue_vectors
 from datavector.errors import ReleaseError, TryAgain
 from datavector.release import CURRENT_LINK
 from datavector.release.lineage import read_description

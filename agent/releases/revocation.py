@@ -11,7 +11,6 @@ from contextlib import suppress
 from pathlib import Path
 
 from agent.consent.deletion import delete_reports
-from agent.patient.request import read_erasures
 from agent.releases.fetched import fetched_releases, linked_version, versions_in
 from agent.releases.page_header import update_page_header, version_on_page
 from agent.releases.personalised_folder import PersonalisedFolder
@@ -19,6 +18,7 @@ from agent.releases.revoked_versions import record_revoked
 from agent.runtime import Agent
 from agent.state_folder import StateFolder, read_stored
 from agent.transport.client import Client
+from agent.transport.erasure_request import read_erasures
 from agent.transport.offline_client import OfflineClient
 from datavector.errors import DataVectorError, UnreadableData
 from datavector.release import CURRENT_LINK

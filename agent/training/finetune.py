@@ -32,10 +32,10 @@ from agent.consent.guard import vector_settings_digest
 from agent.consent.restarts import reset_restarts
 from agent.data.training_history import after_training
 from agent.identity import read_vector_secret
-from agent.patient.request import is_listed
 from agent.runtime import Agent
 from agent.state_folder import OWN_MODEL_FILE, StateFolder, announced_counts
 from agent.training.time_window import StopOrWindowEnd
+from agent.transport.erasure_request import is_listed
 from agent.transport.upload import Delivery, upload
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.safetensors_io import write_tensors

@@ -25,10 +25,10 @@ from agent.data.splits import (
     without_untrained,
 )
 from agent.data.training_history import delivered_vectors, has_foreign_vector, names_last_vector
-from agent.patient.request import is_listed, read_erasures
 from agent.settings import AgentSettings
 from agent.state_folder import StateFolder, read_stored
 from agent.training.finetune import SUPPRESSED, TrainingInputs
+from agent.transport.erasure_request import is_listed, read_erasures
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.data import ImageDataset, WarningNote
 from datavector.errors import DataError, DiskFull

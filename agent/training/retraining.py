@@ -18,12 +18,12 @@ from agent.catalogue_file import read_history
 from agent.consent.guard import ConsentGuard
 from agent.consent.restarts import reset_restarts
 from agent.evaluation.distance import require_near_base
-from agent.patient.request import read_erasures
 from agent.runtime import Agent
 from agent.state_folder import StateFolder
 from agent.training.finetune import TrainingInputs, deliver, train_and_subtract
 from agent.training.time_window import must_wait
 from agent.transport.disclosure_ledger import EntryKind
+from agent.transport.erasure_request import read_erasures
 from datavector.utils.paths import glob
 from datavector.wire.poll_reply import RetrainingRequest
 from datavector.wire.v1.exchange_pb2 import VectorInfo

@@ -45,7 +45,7 @@ class EntryKind(StrEnum):
     WITHDRAWAL_REPLAY = "withdrawal, again"
     AGGREGATOR_WITHDRAWAL = "withdrawal, by the site"
     WITHDRAWAL_PREVIEW = "withdrawal, preview"
-    ERASURE = "erasure"  # of patients; see `agent.patient.request`
+    ERASURE = "erasure"  # of patients; see `agent.transport.erasure_request`
     ERASURE_RECEIPT = "erasure, received"
     ERASURE_WITHDRAWAL = "erasure, withdrawn"
     ERASURE_CONFIRMATION = "erasure, confirmed"

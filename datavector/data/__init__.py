@@ -8,6 +8,7 @@ from datavector.data.case_input import Case as Case
 from datavector.data.case_input import with_own_values as with_own_values
 from datavector.data.checks.class_counts import DataSummary as DataSummary
 from datavector.data.checks.class_counts import describe_training_minimum as describe_training_minimum
+from datavector.data.checks.class_counts import trainable_classes as trainable_classes
 from datavector.data.checks.pixels import report_decode_failures as report_decode_failures
 from datavector.data.checks.result import CheckResult as CheckResult
 from datavector.data.checks.result import check_dataset as check_dataset

@@ -26,9 +26,9 @@ import pytest
 
 from agent.patient.erase import erase_patients
 from agent.patient.plan import Order
-from agent.patient.request import read_erasures
 from agent.settings import AgentSettings
 from agent.state_folder import BACKUP_FILES
+from agent.transport.erasure_request import read_erasures
 from agent.withdrawal import rejoin, withdraw
 from aggregator.control.executor import execute_action
 from aggregator.resources.policy import MergePolicy

@@ -3,9 +3,8 @@
 import random
 from datetime import datetime, timedelta
 
-from agent.patient.request import read_erasures
-from aggregator.resources.version import ModelVersion, Phase
 from agent.catalogue_file import ErasureForgotten, forgotten_erasures, read_catalogue
+from aggregator.resources.version import ModelVersion, Phase
 from aggregator.store.scheduled_withdrawals import read_scheduled
 from datavector.errors import AlreadyWithdrawn
 from datavector_trials.simulation.virtual_aggregator import NEVER

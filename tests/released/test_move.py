@@ -10,8 +10,8 @@ from itertools import groupby
 import pytest
 
 from agent.catalogue_file import read_catalogue
-from agent.patient.request import read_erasures
 from agent.state_folder import StateFolder
+from agent.transport.erasure_request import read_erasures
 from aggregator.resources.update import Outcome, StepName
 from aggregator.resources.version import Phase, newest_served
 from aggregator.store.scheduled_withdrawals import read_scheduled

@@ -6,8 +6,8 @@ from unittest.mock import ANY
 
 import pytest
 
-from agent.patient.request import read_erasures
 from agent.state_folder import StateFolder
+from agent.transport.erasure_request import read_erasures
 from aggregator.resources.update import Outcome, StepName
 from aggregator.resources.version import Phase, newest_served
 from aggregator.store.scheduled_withdrawals import read_scheduled

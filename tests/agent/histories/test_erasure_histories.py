@@ -18,8 +18,8 @@ from agent.participant.failures import Activity
 from agent.patient.answer import PatientLookup
 from agent.patient.erase import erase_patients
 from agent.patient.plan import Order
-from agent.patient.request import UNKNOWN_ID, ErasureRequest, read_erasures
 from agent.state_folder import StateFolder
+from agent.transport.erasure_request import UNKNOWN_ID, ErasureRequest, read_erasures
 from aggregator.store.result_withdrawals import ResultWithdrawals
 from aggregator.store.scheduled_withdrawals import read_scheduled
 from datavector.errors import DataVectorError, Unreachable

@@ -24,7 +24,6 @@ from agent.patient.answer import PatientLookup, Verdict
 from agent.patient.erase import erase_patients
 from agent.patient.plan import Order
 from agent.patient.readmit import readmit_patient
-from agent.patient.request import OTHER_PERSON, UNKNOWN_ID, ErasureRequest, read_erasures
 from agent.patient.scheduling import keep_deadlines, unconfirmed_deadline
 from agent.patient.show import show_patients
 from agent.state_folder import AGENT, StateFolder
@@ -32,6 +31,7 @@ from agent.training.retraining import retrain
 from agent.transport import disclosure_ledger
 from agent.transport.client import Client
 from agent.transport.disclosure_ledger import Entry, EntryKind, timestamp
+from agent.transport.erasure_request import OTHER_PERSON, UNKNOWN_ID, ErasureRequest, read_erasures
 from agent.withdrawal import own_model_files, rejoin, withdraw
 from aggregator.resources.version import newest_served
 from aggregator.store.files import UNCONFIRMED_FOLDER
@@ -412,7 +412,12 @@ def test_hospitals_clock_neither_withdraws_nor_sets_the_date(members, receiver, 
     north, _ = members
     old = served(receiver)
     days = [error]
-    for module in ("patient.request", "patient.scheduling", "patient.erasure_record", "transport.disclosure_ledger"):
+    for module in (
+        "transport.erasure_request",
+        "patient.scheduling",
+        "patient.erasure_record",
+        "transport.disclosure_ledger",
+    ):
         monkeypatch.setattr(f"agent.{module}.utc_now", lambda: datetime.now(UTC) + days[0] * DAY)
     erase(north, exclude(north))
     days[0] += 31

@@ -5,7 +5,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from agent.patient.request import NO_DATE
+from agent.transport.erasure_request import NO_DATE
 from agent.transport.upload import upload
 from aggregator.control.planning.erasures import HANDOVER
 from aggregator.receiver.accounts import ERASURES_IN_ACCOUNT
