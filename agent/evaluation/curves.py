@@ -33,7 +33,8 @@ class Curves(NamedTuple):
         group_count = min(max(len(scores) // MIN_PATIENTS, 1), MAX_GROUPS)
         group_of_patient = np.sort(scores).searchsorted(scores) * group_count // len(scores)
         groups = [group_of_patient == group for group in np.unique(group_of_patient)]
+        shares = [wilson_estimate(int(is_positive[group].sum()), int(group.sum())) for group in groups]
         return cls(
             [*zip(false_positives.tolist(), true_positives.tolist(), strict=True)],
-            [(scores[group].mean(), wilson_estimate(is_positive[group].sum(), group.sum())) for group in groups],
+            [(scores[group].mean(), share) for group, share in zip(groups, shares, strict=True)],
         )

@@ -371,8 +371,10 @@ class Comparison:
 
     def threshold_results(self) -> list[ThresholdResult]:
         """Evaluate all thresholds of the release on these patients."""
-        points, classes = self.points or {}, self._patient_scores(self._accepted)
-        return [row for label, *sides in classes for row in evaluate_thresholds(label, *sides, points.get(label, {}))]
+        results: list[ThresholdResult] = []
+        for label, is_positive, scores in self._patient_scores(self._accepted):
+            results += evaluate_thresholds(label, is_positive, scores, (self.points or {}).get(label, {}))
+        return results
 
     def threshold_shortfalls(self) -> list[str]:
         """Describe the thresholds that perform significantly worse here than the release states."""

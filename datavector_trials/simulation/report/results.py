@@ -281,14 +281,14 @@ class SimulationResult:
         at_home = [figure for figure in self.table if figure.hospital and figure.model in shown]
         differences = [figure for figure in self.table if figure.minus and not figure.hospital]
         caption = f"Each hospital alone and the last merged model, on its own test {self._noun}. In % and points:"
-        main_table, *details = [
+        tables = [
             *([self._matrix_table()] if self.matrix_models else []),
             self._model_table(),
             _pivot("Differences. In points, with paired intervals:", differences, self._titles),
             _pivot(caption, at_home, METRIC_TITLES),
         ]
-        details = [table for table in details if table.lines]
-        return [[self.answer], main_table, self.verdict, *details, *self._schedule_tables(), self._note_lines()]
+        details = [table for table in tables[1:] if table.lines]
+        return [[self.answer], tables[0], self.verdict, *details, *self._schedule_tables(), self._note_lines()]
 
     def matrix_row(self, model: str) -> list[Figure | None]:
         """Return a model's AUROC at each site, and then that within all of them."""
