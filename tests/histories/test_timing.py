@@ -28,9 +28,9 @@ def test_first_model_takes_two_merges_two_trainings_one_evaluation_and_three_con
 @pytest.mark.parametrize(
     ("case", "day", "work"),
     [
-        ("defaults", 4, (4, 3, 2, 5)),  # the first two hospitals get a model, and the others join it
+        ("defaults", 5, (4, 3, 2, 5)),  # the first two hospitals get a model, and the others join it
         ("absent", 11, (2, 2, 1, 3)),
-        ("joiner", 2, (2, 2, 2, 4)),  # the joiner evaluates the served model too
+        ("joiner", 3, (2, 2, 2, 4)),  # the joiner evaluates the served model too
         ("withdrawal", 1, (2, 2, 1, 3)),
     ],
 )
