@@ -60,6 +60,7 @@ from datavector.release.schema import (
     PatientFlowCounts,
     PlattScaling,
     PooledResults,
+    Rates,
     ReferenceMetrics,
     SubgroupResults,
     ThresholdCounts,
@@ -337,7 +338,10 @@ def _choose_thresholds(by_class: Sequence[ClassResults], results: Sequence[Evalu
     for class_results, index in zip(by_class, outputs, strict=True):
         hospitals = [result.scores[index] for result in results if result.scores is not None]
         class_results["calibration"] = _calibration(hospitals)
-        class_results["points"] = {name: _to_json(point) for name, point in operating_points(*pooled[index]).items()}
+        class_results["points"] = {
+            name: {"threshold": float(f"{point.threshold:.6g}"), **_rates(point)}
+            for name, point in operating_points(*pooled[index]).items()
+        }
 
 
 def keep_thresholds(results: PooledResults, previous: Evaluation) -> None:
@@ -360,19 +364,17 @@ def _measure_thresholds(by_class: Sequence[ClassResults], pooled: ScoreHistogram
     """Measure the rates at the thresholds that hospitals have chosen, for each class that has enough patients."""
     if pooled is None:
         return
-    for class_results, scores in zip(by_class, pooled[classes.output_slice], strict=True):
-        if class_results.get("pointsOf") != "site" and scores.sum(axis=1).min() >= MIN_PATIENTS:
-            points = class_results["points"].items()
+    for class_results, (negatives, positives) in zip(by_class, pooled[classes.output_slice], strict=True):
+        if class_results.get("pointsOf") != "site" and min(negatives.sum(), positives.sum()) >= MIN_PATIENTS:
             class_results["points"] = {
-                name: _to_json(at_threshold(*scores, point["threshold"])) | {"threshold": point["threshold"]}
-                for name, point in points
+                name: {**point, **_rates(at_threshold(negatives, positives, point["threshold"]))}
+                for name, point in class_results["points"].items()
             }
             class_results.pop("pointsOf", None)
 
 
-def _to_json(point: Point) -> OperatingPoint:
+def _rates(point: Point) -> Rates:
     return {
-        "threshold": float(f"{point.threshold:.6g}"),
         "sensitivity": [round(number, 4) for number in point.sensitivity],
         "specificity": [round(number, 4) for number in point.specificity],
     }

@@ -30,12 +30,15 @@ Interval = list[float]
 """An estimate with its 95% confidence interval: [value, low, high]."""
 
 
-class OperatingPoint(TypedDict):
+class Rates(TypedDict):
+    sensitivity: Interval
+    specificity: Interval
+
+
+class OperatingPoint(Rates):
     """A threshold of a class. A score at or above it is a positive prediction."""
 
     threshold: float
-    sensitivity: Interval
-    specificity: Interval
 
 
 class PlattScaling(TypedDict):
