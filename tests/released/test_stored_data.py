@@ -107,6 +107,7 @@ def test_upgraded_agent_trains_nothing_and_its_withdrawal_leaves_nothing(recorde
     versions = [name for name, version in aggregator.versions().items() if "north" in version.hospitals]
     recorded.run_hospital("north", aggregator.address, "withdraw", "--yes").succeed()
     patterns = ("blobs/north/*", "**/visits/**/north.*", "**/evaluations/north.*", *(f"*/{name}" for name in versions))
+    patterns += tuple(f"releases/.{name}.*" for name in versions)
     until(lambda: not any(any(store.glob(pattern)) for pattern in patterns), "the erasure", process=aggregator.process)
     assert {aggregator.versions()[name].status.phase for name in versions} == {Phase.REVOKED}
 

@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from aggregator.control.publishing import finalise_release, publish_releases
 from aggregator.control.reconciler import Reconciler
 from aggregator.embedded.main import open_registry
 from aggregator.receiver.resource_view import ResourceView
@@ -25,14 +26,17 @@ from aggregator.store.files import STORE_MARKER, Store
 from aggregator.store.hospital_withdrawals import read_withdrawals
 from aggregator.store.inbox import Inbox, View
 from aggregator.store.migrations import migrate
+from aggregator.store.restore_hold import RestoreHold
 from aggregator.store.updates import read_agents
 from datavector.errors import UsageError
+from datavector.release.checksums import compare_checksums
+from datavector.release.lineage import released_thresholds
 from datavector.utils.fs import remove_temporary_files, sha256_file, write_json
 from datavector.wire.causes import Cause
 from datavector.wire.v1.exchange_pb2 import WithdrawRequest
 from tests.aggregator.samples import vector
 from tests.peers.serving import ROOT, InProcessJobRunner
-from tests.released.recording import unpack
+from tests.released.recording import STARRED, unpack
 
 FIRST_RELEASE = "609bb02"
 QUEUED = vector("centre")
@@ -217,3 +221,21 @@ def test_new_and_migrated_stores_are_refused_by_the_previous_format(tmp_path: Pa
     for name in ("new", "old"):
         with pytest.raises(UsageError, match=r"datavector-aggregator/4.*needs DataVector 0\.24\.0"):
             Store(tmp_path / name, read_only=True)
+
+
+@pytest.mark.parametrize("name", STARRED)
+def test_stored_versions_get_a_state_and_keep_their_thresholds_without_any_results(name: str, tmp_path: Path):
+    unpack(name, tmp_path)
+    store = Store(tmp_path / "site/store")
+    migrate(store)
+    with closing(open_registry(store.root)) as registry:
+        ready = [version for version in registry.versions() if version.status.phase is Phase.READY]
+    stored = {version.name: released_thresholds(store.release(version.name)) for version in ready}
+    publish_releases(ready, store, RestoreHold())
+    assert ready
+    for version in ready:
+        assert store.release(version.name) != store.release_home(version.name)
+        if stored[version.name]:
+            finalise_release(version, store, results={})
+        assert released_thresholds(store.release(version.name)) == stored[version.name]
+        assert not compare_checksums(store.release(version.name))
