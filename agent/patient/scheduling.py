@@ -38,7 +38,6 @@ from datavector.utils.clock import utc_now
 from datavector.utils.paths import exists
 from datavector.wire.poll_reply import vector_keys
 from datavector.wire.v1.exchange_pb2 import Account, Erasure, WithdrawReply
-from datavector.wire.withdrawals import WithdrawalRecords
 
 logger = logging.getLogger(__name__)
 
@@ -112,7 +111,7 @@ def follow_account(state: StateFolder, hospital: str, account: Account) -> bool:
     """Record what the aggregator's account adds to the ledger, and return whether it has every request."""
     ledger = state.ledger
     bases = own_bases(ledger, account)
-    if ledger.recover_withdrawals(WithdrawalRecords.from_message(account), bases):
+    if ledger.recover_withdrawals(account, bases):
         end_models(state)
     copies = {message.name: ErasureRequest.from_message(message, account.now) for message in account.erasures}
     # 1. Recover the requests that a restore has lost. The agent then uses no image until a person repeats them.

@@ -14,7 +14,7 @@ import builtins
 import fcntl
 import json
 import os
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Set
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, fields, replace
 from datetime import datetime
@@ -27,6 +27,7 @@ from datavector.utils.clock import is_within_last_day, utc_now
 from datavector.utils.disk_reserve import with_reserve
 from datavector.utils.fs import fsync, translate_disk_full
 from datavector.utils.paths import exists
+from datavector.wire.v1.exchange_pb2 import Account
 from datavector.wire.withdrawals import EARLIER, Decision, WithdrawalRecords
 
 EntryState = Literal["sending", "written", "sent", "unconfirmed", "decided"]
@@ -276,11 +277,15 @@ class Ledger:
                 withdrawals.add(Decision(entry.withdrawal_name, entry.base))
         return WithdrawalRecords(frozenset(withdrawals), frozenset(rejoins))
 
-    def recover_withdrawals(self, remote: WithdrawalRecords, bases: Iterable[str]) -> bool:
+    def recover_withdrawals(self, account: Account, bases: Set[str]) -> bool:
         """Record the aggregator's withdrawals that stand for these base models and are lacking here. Say if any was.
 
         Its rejoins are never recorded: only a person at the hospital can allow the agent to send again.
+        The withdrawn vectors are, so that the agent can repeat them after a rejoin.
         """
+        remote = WithdrawalRecords.from_message(account)
+        withdrawn = [(vector.base_digest, vector.sha256) for vector in account.withdrawn]
+        vectors = [vector for vector in withdrawn if vector[0] in bases]
         is_recovered = False
         for base in sorted(bases):
             local = self.withdrawal_records()
@@ -288,7 +293,7 @@ class Ledger:
             for name, scope in sorted((local | remote).standing(base)):
                 if name not in known:
                     is_partly_lifted = any(rejoin.name == name for rejoin in remote.rejoins)
-                    payload = {"name": name, "recovered": True}
+                    payload = {"name": name, "recovered": True, "vectors": vectors}
                     self.decide(EntryKind.WITHDRAWAL, base if is_partly_lifted else scope, payload)
                     is_recovered = True
         return is_recovered

@@ -90,7 +90,10 @@ class Accounts:
             now=int(utc_now().timestamp()),
             restored=last_restore_ns(self._store),
         )
-        return read_withdrawals(self._store.root, hospital).add_to(account)
+        records = read_withdrawals(self._store.root, hospital)
+        if any(records.standing(withdrawal.base) for withdrawal in records.withdrawals):
+            account.withdrawn.extend(self._resources.last_withdrawn(hospital))
+        return records.add_to(account)
 
     def earlier_erasures(self, hospital: str) -> bytes:
         """Return the content of the download that a hospital's account refers to."""

@@ -72,6 +72,7 @@ from datavector.pki.certificate import AGGREGATOR, CertificateReport
 from datavector.release.states import list_states
 from datavector.status.certificate_expiry import CertificateExpiry
 from datavector.utils.digest_cache import cached_sha256
+from datavector.utils.log import LogFields
 from datavector.utils.paths import exists, glob, is_file
 from datavector.wire.names import (
     POLL,
@@ -513,8 +514,11 @@ class Receiver:
             bases = {base for base in bases if done.base_digest not in ("", base)}
         requests = [WithdrawRequest(base_digest=base) for base in sorted(bases) if new.standing(base)]
         for request in requests:
-            self._uploads.withdraw(hospital, request)
-            self._evaluations.withdraw(hospital, request)
+            vectors, versions = self._uploads.withdraw(hospital, request)
+            results = self._evaluations.withdraw(hospital, request)
+            if vectors or results:
+                call = LogFields(hospital=hospital, method="Withdraw", outcome="done", by="a repetition")
+                logger.info(LogFields(call, vectors=",".join(vectors), revoked=",".join(versions)))
         save_withdrawals(self.store.root, hospital, records)  # last, so that a repetition completes what a crash cut
         return requests
 

@@ -192,6 +192,18 @@ def test_restored_aggregator_gets_back_a_rejoin(north, receiver, small_base, los
     assert (north.is_barred(small_base), north.vectors_in_force) == (False, 1)
 
 
+def test_vector_stays_withdrawn_after_a_lost_state_folder_a_rejoin_and_a_restore(north, receiver, small_base):
+    assert north.upload(small_base)
+    north.withdraw()
+    north.lose_state()
+    north.rejoin()
+    forget_names(receiver, ["*"])
+    receiver.records._inbox._withdrawn.clear()
+    assert north.vectors_in_force == 1
+    north.repeat()
+    assert (north.is_barred(small_base), north.vectors_in_force) == (False, 0)
+
+
 def test_rejoin_during_an_outage_lifts_only_the_withdrawals_in_the_ledger(south, small_base, monkeypatch):
     south.withdraw()
     with monkeypatch.context() as patch:
