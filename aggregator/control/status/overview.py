@@ -109,7 +109,7 @@ def _progress(policy: MergePolicy, view: View, bases: Mapping[str, BaseModelFold
 def _open_tasks(policy: MergePolicy) -> dict[str, str]:
     """Say what the update awaits of each hospital."""
     update, request = policy.status.update, policy.status.training
-    tasks = {}
+    tasks: dict[str, str] = {}
     if request:
         tasks |= dict.fromkeys(request.candidates, f"{request.top_ups} of these must train again")
     if update and update.is_running:

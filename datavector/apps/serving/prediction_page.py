@@ -18,8 +18,8 @@ from datavector.apps.serving.http import HTTP_STATUSES, read_form, read_form_fil
 from datavector.apps.serving.model_pool import ModelPool, ServedModel
 from datavector.apps.serving.request_files import UploadedFile, as_files, check_inflated_size
 from datavector.apps.serving.responses import PAGE_HEADERS
+from datavector.data import is_dicom, read_dicom_info
 from datavector.data.decode import count_images
-from datavector.data.io.dicom import is_dicom, read_dicom_info
 from datavector.errors import DataErrorCode, DataVectorError, UnreadableData
 from datavector.inference.heatmap import explained_label, heatmap_from_outputs, occluded_batches, require_label
 from datavector.inference.result_text import (
@@ -164,7 +164,8 @@ class PredictionPage:
         images = await self._models.load_for_display(served, files, shown, self._max_request_mib)
         for image in images:
             await to_thread(image.original.thumbnail, (MAX_SHOWN_SIDE, MAX_SHOWN_SIDE))
-        positives = [entry["label"] for entry in result.get("classes", ()) if entry["decision"] == "positive"]
+        classes = result["classes"] if result["status"] == "classified" else []
+        positives = [entry["label"] for entry in classes if entry["decision"] == "positive"]
         values = {
             "label": label,
             "critical_positive": model.critical if model.critical in positives else "",
