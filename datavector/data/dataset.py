@@ -84,8 +84,8 @@ class ImageDataset:
         """
         notes = list[str]()
         index = read_index(source, options, notes.append)
-        settings = {"classes": options.classes, "one_image_per_patient": options.one_image_per_patient}
-        return cls(**index._asdict(), **settings, source=source, notes=notes)
+        dataset = cls(**index._asdict(), classes=options.classes, source=source, notes=notes)
+        return replace(dataset, one_image_per_patient=options.one_image_per_patient)
 
     @classmethod
     def from_case_files(cls, paths: Iterable[Path], classes: Classes, series: str = "") -> ImageDataset:
