@@ -7,19 +7,17 @@ Tests: tests/agent/evaluation/test_own_baseline.py.
 """
 
 import math
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import numpy as np
 from numpy.typing import ArrayLike
 
 from datavector.artifacts.safetensors_io import FloatArray
-from datavector.evaluation.bootstrap import AUROC
+from datavector.evaluation.bootstrap import AUROC, Resampled, bootstrap
 from datavector.evaluation.patient_counts import Baseline, PatientEvaluation
 from datavector.evaluation.roc import count_auroc_classes, quantize_scores
 from datavector.evaluation.samples import Array, Samples
 from datavector.evaluation.score_noise import ScoreNoise
-from datavector.evaluation.table import evaluate
-from datavector.personalisation.overview import OWN_MODEL, RELEASE
 
 
 @dataclass(frozen=True, eq=False)
@@ -41,11 +39,18 @@ def compare_with_own_model(
     histograms = evaluation.counts.scores
     if histograms is None or not evaluation.allows_baseline or not np.isfinite(own).all():
         return None
-    table = evaluate(samples, {RELEASE: release, OWN_MODEL: own}, [(RELEASE, OWN_MODEL)], [AUROC])
-    own_auroc = table.get(OWN_MODEL, AUROC)
-    difference = table.estimate(RELEASE, AUROC, minus=OWN_MODEL)
+    release_auroc, own_auroc = _mean_auroc(samples, release), _mean_auroc(samples, own)
     reported_classes = count_auroc_classes(histograms[samples.classes.output_slice])
-    if own_auroc is None or difference is None or own_auroc.classes != reported_classes:
+    if not own_auroc.is_defined or own_auroc.classes != reported_classes:
         return None
-    value, low, high = (100 * share for share in difference)
-    return Baseline(round(100 * own_auroc.value), round(value), math.floor(low), math.ceil(high))
+    value, low, high = (100 * share for share in (release_auroc - own_auroc).estimate)
+    return Baseline(round(100 * own_auroc.estimate.value), round(value), math.floor(low), math.ceil(high))
+
+
+def _mean_auroc(samples: ReportedSamples, logits: FloatArray) -> Resampled:
+    results = bootstrap(samples, logits, [AUROC])
+    mean = results[AUROC, ""]
+    if len(samples.classes) > 2:
+        return mean
+    # `bootstrap` takes one of two classes for both. Their bins differ, so the release's report averages them.
+    return replace(Resampled.mean([results[AUROC, sides.label] for sides in samples.sides]), classes=mean.classes)

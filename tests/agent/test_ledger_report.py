@@ -80,6 +80,11 @@ def test_listed_line_numbers_show_uploaded_content(state, small_base, capsys):
             {"training": {"epochs": 4, "steps": 28, "learningRate": 5e-5, "noise": 0.08}},
             "Training: 4 epochs, 28 steps, peak learning rate 5e-05, noise 8%.",
         ),
+        (
+            EntryKind.EVALUATION,
+            {"baseline": {"auroc": 71, "difference": 6, "low": -1, "high": 13}},
+            "71% on the same patients. The release's differs by +6 points (95% interval -1 to +13).",
+        ),
         (EntryKind.EVALUATION, {"guest": {"noise": "9"}}, 'statistics, with noise, in units of 2^-20: {"noise": "9"}'),
     ],
 )

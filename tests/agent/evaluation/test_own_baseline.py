@@ -55,6 +55,23 @@ def test_baseline_is_what_the_histograms_of_both_models_would_show(patients):
     assert baseline.low < baseline.difference < baseline.high
 
 
+@pytest.mark.parametrize("findings", [0, 1, 3])
+def test_baseline_agrees_with_the_histograms_of_two_classes_or_of_findings(findings):
+    """With scores this close to 0.5, the bins give the two classes different AUROCs."""
+    random = np.random.default_rng(0)
+    pairs = max(findings, 1)
+    is_positive = random.integers(0, 2, (40, pairs))
+    labels = is_positive if findings else is_positive[:, 0]
+    signal = np.eye(2)[is_positive].reshape(40, -1)
+    release, own = (0.1 * (random.normal(size=signal.shape) + strength * signal) for strength in (1, 0.3))
+    classes = Classes([f"c{index}" for index in range(2 * pairs)], is_multilabel=bool(findings))
+    counts = [evaluate_logits(labels, logits, noise=NOISE) for logits in (release, own)]
+    merged_auroc, own_auroc = (100 * mean_auroc(part.scores[classes.output_slice]).value for part in counts)
+    samples = ReportedSamples(classes, labels, [""] * 40, noise=NOISE)
+    baseline = compare_with_own_model(PatientEvaluation(counts[0], people=40), samples, release, own)
+    assert baseline[:2] == (round(own_auroc), round(merged_auroc - own_auroc))
+
+
 def test_patients_who_are_in_no_result_do_not_move_the_baseline():
     labels = np.repeat(range(3), [40, 40, 6])
     is_ood = np.arange(len(labels)) < 2
