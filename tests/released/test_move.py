@@ -130,12 +130,12 @@ def test_consortium_moves_to_its_successor_while_every_request_succeeds(recorded
         recorded.upgrade_base()
         aggregator = recorded.start_aggregator()
 
-        # 4. North trains only once it has pinned the successor.
+        # Still 3. North trains only once it has pinned the successor.
         refused = connect("north", old_pin)
         assert refused.wait() == 1
         assert pin(recorded).partition("base=")[2] in refused.output
 
-        # 5. Three connections give the new model.
+        # 4. Three connections give the new model.
         for step in (StepName.RETRAINING, StepName.EVALUATING, StepName.ENDED):
             connect_all()
             update = aggregator.wait_for_step(step)
