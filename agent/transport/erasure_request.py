@@ -47,7 +47,7 @@ class ErasureRequest(BaseModel):
 
     name: str
     deadline: AwareDatetime
-    agreed: AwareDatetime
+    agreed: AwareDatetime = NO_DATE
     within_seconds: int | None = None
     patients: set[str] = set()
     bases: set[str] = set()

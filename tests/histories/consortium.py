@@ -212,7 +212,7 @@ class Consortium(VirtualConsortium):
         """Run `patient erase` for a patient of a split, who stays in the data, and return the ID."""
         erased = {patient for patients in self.erased[hospital].values() for patient in patients}
         patient = next(patient for patient in self.images[hospital].patients(split) if patient not in erased)
-        self.images[hospital].add(1, split)
+        self.images[hospital].add(2 if split == "test" else 1, split)  # no class may become too small to report
         with self._command(hospital) as settings:
             erase_patients(settings, Order([patient], within), lambda _: True)
         self.erased[hospital][read_erasures(self.agents[hospital].state.ledger)[-1].name] = [patient]

@@ -12,7 +12,6 @@ from itertools import pairwise, product
 from typing import NamedTuple
 
 from aggregator.store.scheduled_withdrawals import read_scheduled
-from datavector.evaluation.roc import MIN_PATIENTS
 from datavector.release.lineage import released_thresholds
 from tests.histories.consortium import DAY, HOUR, WEEK, open_consortium
 
@@ -47,7 +46,6 @@ def measure(size: int, schedule: str, case: str, **spec: object) -> Cost:
         first_connection = consortium.now
         for number, name in enumerate(hospitals):
             consortium.start(name, every=period, after=period * number / size, data={"watch": False})
-            consortium.images[name].add(2 * MIN_PATIENTS, "test")
         consortium.finish_updates()
         consortium.run(period - (consortium.now - first_connection) % period + HOUR)
         consortium.aggregator.after_round.append(observe)

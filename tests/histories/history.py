@@ -57,6 +57,7 @@ class History:
         self._stopped: set[str] = set()
         self._deadlines: dict[tuple[str, str], datetime] = {}
         self._earlier: dict[tuple[str, str], set[Training]] = {}
+        self._tested_until: dict[str, datetime] = {}  # the versions whose thresholds an erased patient may have set
         self._pinned: str | None = None
         self._has_backup = self._is_restored = self._has_lost_work = False
         consortium.jobs.duration = rng.choice((timedelta(), 15 * MINUTE))
@@ -145,7 +146,11 @@ class History:
         self._repeat_forgotten(hospital)
         if consortium.sent[hospital] and hospital not in self._departed:
             within = self.random.choice((0, 2, 28)) * DAY
-            patient = consortium.erase(hospital, within)
+            is_tested = len(self._deadlines) % 2 == 1
+            for name, version in consortium.versions.items() if is_tested else ():
+                if hospital in version.hospitals and hospital in consortium.store.evaluators(name):
+                    self._tested_until[name] = min(self._tested_until.get(name, NEVER), consortium.now + within)
+            patient = consortium.erase(hospital, within, "test" if is_tested else "train")
             self._deadlines[hospital, patient] = consortium.now + within
             self._earlier[hospital, patient] = {*consortium.sent[hospital]}
 
@@ -268,6 +273,7 @@ class History:
     def _check_version(self, name: str) -> None:
         trainings = self.consortium.trainings_in(self.consortium.versions[name])
         assert self.withdrawn.isdisjoint(trainings), f"{name} is given out with a withdrawn vector"
+        assert self.consortium.now < self._tested_until.get(name, NEVER), f"{name} outlives its erased results"
         for training in trainings:
             deadlines = [self._deadlines.get((training.hospital, patient), NEVER) for patient in training.patients]
             assert self.consortium.now < min(deadlines), f"{name} is given out after an erasure's deadline"
