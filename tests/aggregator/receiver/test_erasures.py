@@ -14,6 +14,7 @@ from aggregator.store.backup import restore, save
 from aggregator.store.scheduled_withdrawals import read_scheduled
 from datavector.errors import ArtifactError, NotReady, ProtocolError
 from datavector.utils.clock import DAY, utc_now
+from datavector.wire.names import EvaluationReport
 from datavector.wire.v1.exchange_pb2 import Erasure, Network, SentVector
 from tests.aggregator.receiver.test_generations import HOSPITALS, Federation, base, start  # noqa: F401  fixtures
 from tests.peers.serving import policy_for_base
@@ -64,8 +65,10 @@ def replace_model(federation: Federation, old):
     for hospital, parent in {name: federation.start_model(name) for name in HOSPITALS}.items():
         upload(federation.clients[hospital], *federation.vector(hospital, parent))
     federation.receiver.release()
-    federation.finish(*HOSPITALS)
-    federation.clients["west"].poll(held=[old.name], serves=old.name)
+    west = federation.clients["west"]
+    last = west.poll(held=[old.name], serves=old.name).version
+    west.submit_evaluation(EvaluationReport(version=last), federation.base)
+    federation.finish("north", "south")
     new = federation.receiver.release()
     assert new.is_served
     return new
