@@ -34,7 +34,7 @@ def move_pin(
 
     The new pin comes first, so that clients get no third version while these are saved.
     """
-    changed = []
+    changed: list[ModelVersion] = []
     for version in versions:
         if version.name == name and version.pin_source is not source:
             changed.insert(0, version.with_status({PINNED: ("True", source.value, "")}, now))
