@@ -146,7 +146,7 @@ def _supersede_without_weights(state: PolicyState, now: datetime) -> list[Action
     if update is None or update.version not in state.without_weights:
         return []
     version = state.by_name[update.version]
-    is_needed = update.step is StepName.RETRAINING or version is not state.served
+    is_needed = update.step is StepName.RETRAINING or version is not state.newest_passed
     return [supersede(version, "its weights are gone from the store", now)] if is_needed else []
 
 

@@ -62,6 +62,12 @@ def test_history_limit_spares_the_version_that_follows_the_pin():
     assert planner.status.served_version == second
 
 
+def test_version_that_follows_the_pin_stays_although_its_weights_are_lost():
+    planner, _, second = pinned_back()
+    planner.change(without_weights=frozenset({second}))
+    assert (planner.update.number, planner.state.newest_passed.name) == (2, second)
+
+
 def test_model_of_a_former_base_model_stays_while_it_is_pinned():
     planner = Planner.with_model()
     former = planner.newest.name
