@@ -40,7 +40,7 @@ from datavector.config import load_settings
 from datavector.errors import DataVectorError
 from datavector.wire.v1.exchange_pb2 import PolicyInfo
 
-SIZE = 28
+SIZE = 42  # the smallest, so that the first training is quick
 
 
 class Hospital:
