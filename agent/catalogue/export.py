@@ -3,6 +3,7 @@
 1. If the export has given out the IDs anew, their aliases end.
 2. Each ID keeps its patients, and gains those with whose images it appears. An image that two IDs share gives neither
    the other's patient, but they are one for as long as they share it: see `Export.reach`.
+   If many IDs appear with the images of one patient, that was a placeholder, and each becomes a patient.
 3. New images and patients get their numbers.
 
 A *blank* identifies nobody: an image that many IDs of the export share, or a shared one of a single colour.
@@ -69,6 +70,7 @@ class Export:
         if listed is not None:
             self._notice_new_ids()
             self._find_patients()
+            self._divide_placeholders()
             self._store_images()
             self._store_aliases()
         self._by_patient = _index((patient, person) for person in self.people.values() for patient in person.patients)
@@ -150,6 +152,18 @@ class Export:
             is_recognisable = any(person.id or len(self.by_pixels[pixels]) < MAX_EXPORTS for pixels in person.images)
             if not person.patients and (is_recognisable or (person.id and person.objects)):
                 person.patients = (self.catalogue.add_patient(),)
+
+    def _divide_placeholders(self) -> None:
+        """Give people their own numbers if many have one patient's images, whose ID then stood for all of them."""
+        images = self.catalogue.images
+        by_patient = _index((patient, person) for person in self.people.values() for patient in person.patients)
+        for placeholder, people in by_patient.items():
+            for person in people if len(people) > MAX_EXPORTS and placeholder not in self._barred else ():
+                patient = self.catalogue.add_patient()
+                for number in [number for pixels in person.images for number in self._find_own(person, pixels)]:
+                    if images[number].patient == placeholder:
+                        images[number] = images[number]._replace(patient=patient)
+                person.patients = tuple(patient if other == placeholder else other for other in person.patients)
 
     def _link(self, person: Person, pixels: str, patients: Set[int]) -> None:
         if not patients or self._find_own(person, pixels):

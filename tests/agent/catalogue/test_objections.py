@@ -63,3 +63,9 @@ def test_note_counts_the_patients_who_are_left_out_from_memory(hospital):
     hospital.export([*ONE_ROW, ("B", 3), ("B", 4), ("B", None, "no"), *OTHERS])
     hospital.export([("A", 2), ("B", 3), ("B", 4), ("C", 5), ("C", 6, "no"), *OTHERS])
     assert "3 images of 2 patients" in hospital.inventory.usable.notes[-1]
+
+
+def test_patients_who_shared_a_placeholder_do_not_share_an_objection(hospital):
+    hospital.export([*(("99999", number) for number in range(1, 8)), *OTHERS])
+    corrected = [(f"own{number}", number) for number in range(2, 8)]
+    assert hospital.export([("A", 1, "no"), *corrected, *OTHERS]) == {*corrected, *OTHERS}
