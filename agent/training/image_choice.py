@@ -208,7 +208,7 @@ def _split_and_check(
     images = assign_splits(listed, settings, base.recipe, catalogue)
     if is_evaluation_only(settings):
         images.require_known_labels()
-        return images, f"{format_count(len(images), unit)} to evaluate releases on"
+        return images, _with_notes(f"{format_count(len(images), unit)} to evaluate releases on", images)
     if settings.training.enabled and not data.allow_fewer_images:
         _require_no_data_loss(state, base, policy, images, catalogue)
     if images.can_train(settings.privacy.min_class_size):
