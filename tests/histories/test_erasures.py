@@ -66,6 +66,23 @@ def test_tested_patient_costs_the_version_but_no_vector(new_consortium, spec, wi
     assert spec.get("trigger") or not revealed_groups(consortium)
 
 
+def test_results_on_a_model_without_the_hospital_go_at_once_and_revoke_nothing(new_consortium):
+    consortium = with_model(new_consortium(generations={"most": 0}), "ab")
+    without_c = consortium.served.name
+    consortium.start("c", training={"enabled": False})
+    consortium.run(HOUR)
+    consortium.start("c")
+    consortium.run(HOUR)
+    consortium.finish_updates()
+    with_c = consortium.served.name
+    assert all("c" in consortium.store.evaluators(name) for name in (without_c, with_c))
+    consortium.erase("c", split="test")
+    consortium.run(MINUTE)
+    assert ["c" in consortium.store.evaluators(name) for name in (without_c, with_c)] == [False, True]
+    consortium.finish_updates()
+    assert [consortium.versions[name].status.phase for name in (without_c, with_c)] == [Phase.READY, Phase.REVOKED]
+
+
 def test_restore_of_an_older_backup_does_not_bring_back_a_tested_patients_version(new_consortium):
     consortium = with_model(new_consortium(expectedMembers=[*"abc"]))
     before = consortium.served.name
