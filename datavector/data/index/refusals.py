@@ -51,16 +51,20 @@ def trace_objectors(sheet: ManifestSheet, rows: Sequence[IndexRow]) -> None:
         patient_keys = header_keys(headers[row.file], joins=joins) if owner and owner.is_patient else ()
         return [] if row.file == NO_FILE else [row.file, *keys, *patient_keys]
 
-    keys_by_link = defaultdict[Path | str, set[str]](set)
+    named_rows = defaultdict[Path | str, dict[str, IndexRow]](dict)  # by link, one for each ID
     for row in rows:
         for link in links(row) if unnamed and table[row.number].patient else ():
-            keys_by_link[link] |= row.keys
+            named_rows[link][row.record.group] = row
     traced = set[int]()
     for row in unnamed:
-        listed_keys = {key for link in links(row) for key in keys_by_link.get(link, ())}
-        row.keys = {*row.keys, *listed_keys, *(link for link in links(row) if isinstance(link, str))}
-        if listed_keys or (row.file in owners and owners[row.file].is_patient):
+        partners = [partner for link in links(row) for partner in named_rows.get(link, {}).values()]
+        row.keys = {*row.keys, *(link for link in links(row) if isinstance(link, str))}.union(
+            *(partner.keys for partner in partners)
+        )
+        if partners or (row.file in owners and owners[row.file].is_patient):
             traced.add(row.number)
+        if partners and table[row.number].objects and not row.record.group:  # an agent remembers it by that ID
+            row.change(group=partners[0].record.group, joint_id=partners[0].record.joint_id)
 
     problems = defaultdict[Problem, list[int]](list)
     for objection in objections:

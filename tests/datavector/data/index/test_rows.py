@@ -64,3 +64,9 @@ def test_each_file_of_a_folder_comes_once_with_the_patient_of_its_header(tmp_pat
     assert [row.reason for row in dataset.rows] == [None, Reason.NOT_IN_CASE, None, Reason.NO_LABEL]
     assert len({row.record.patient for row in dataset.rows}) == 1
     assert len({case.group for case in dataset}) == 2
+
+
+def test_objection_without_an_id_gets_the_patient_of_another_row_for_its_file(tmp_path):
+    lines = "gone.png,x,P1,yes", "gone.png,x,,no"
+    rows = read(tmp_path, "file,label,patient,ok", lines, "{0}.png,y,{0},yes", consent={"ok": "yes"})
+    assert [(row.record.group, row.reason) for row in rows] == 2 * [("P1", Reason.OBJECTION)]
