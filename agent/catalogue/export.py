@@ -15,15 +15,11 @@ from collections import defaultdict
 from collections.abc import Iterable, Set
 from dataclasses import dataclass, field
 
-import numpy as np
-
 from agent.catalogue.tables import Alias, Catalogue, Gap, Image
 from agent.transport.disclosure_ledger import timestamp
 from datavector.data import ImageDataset, ImageRecord, ImageRef
-from datavector.data.decode import read_images
-from datavector.data.image_identity import ANY_INPUT, MAX_EXPORTS, KnownFiles
+from datavector.data.image_identity import MAX_EXPORTS, KnownFiles, has_one_colour
 from datavector.data.index.rows import Consent, IndexRow, Reason
-from datavector.errors import UnreadableData
 
 
 @dataclass(eq=False, slots=True)
@@ -227,10 +223,7 @@ class Export:
 
     def has_one_colour(self, pixels: str) -> bool:
         """Whether the export lists an image, and it has a single colour."""
-        if pixels not in self.by_pixels:
-            return False
-        image = next(read_images([self.by_pixels[pixels][0].images[pixels]], ANY_INPUT))
-        return not isinstance(image, UnreadableData) and not np.ptp(np.asarray(image), axis=(0, 1)).any()
+        return pixels in self.by_pixels and has_one_colour(self.by_pixels[pixels][0].images[pixels])
 
     def find_owner(self, person: Person, pixels: str) -> int:
         """Return which of a person's patients has an image; 0 unless there is exactly one."""

@@ -20,6 +20,7 @@ from importlib import metadata
 from pathlib import Path
 from typing import Literal, NamedTuple
 
+import numpy as np
 from pydantic import BaseModel, ValidationError
 
 from datavector.artifacts.base_model import Input
@@ -288,6 +289,12 @@ def has_changed(path: Path, frame: int, image: ImageId, input: Input) -> bool:
         return stamp != image.stamp and _image_id(stamp, digest_file(path), frame, input).key != image.key
     except FileNotFoundError:
         return True
+
+
+def has_one_colour(image_ref: ImageRef) -> bool:
+    """Whether an image is a blank by its content. An unreadable one is not."""
+    image = next(read_images([image_ref], ANY_INPUT))
+    return not isinstance(image, UnreadableData) and not np.ptp(np.asarray(image), axis=(0, 1)).any()
 
 
 def short_digest(*parts: str) -> str:

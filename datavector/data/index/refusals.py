@@ -161,17 +161,25 @@ def leave_out_copies(
 
     This comes last, when cases have their images, so that no other files are read than those that are in use.
     """
-    from datavector.data.image_identity import KnownFiles  # predictions do without its pydantic
+    from datavector.data.image_identity import KnownFiles, has_one_colour  # predictions do without its pydantic
 
     objectors = [row for row in rows if row.reason is Reason.OBJECTION and row.file != NO_FILE]
     if not objectors:
         return [*records]
     pixels = (options.digest_files or KnownFiles().digest_files)(records, {row.file for row in objectors})
-    owners = defaultdict[str, set[str]](set)
+    owners = defaultdict[str, dict[str, IndexRow]](dict)  # by pixels and patient
     for row in rows:
         if row.file in pixels:
-            owners[pixels[row.file]].add(row.record.patient)
-    people = connect(patients for patients in owners.values() if len(patients) <= MAX_EXPORTS)
+            owners[pixels[row.file]][row.record.patient] = row
+    links = [sharing for sharing in owners.values() if 1 < len(sharing) <= MAX_EXPORTS]
+    reached = connect(links)
+    objecting = {reached[row.record.patient] for row in objectors if row.record.patient in reached}
+    # A blank links nobody, and a file of several frames is none. Decode only those that could exclude somebody.
+    people = connect(
+        sharing
+        for sharing in links
+        if reached[min(sharing)] in objecting and not all(has_one_colour((row.file, 0)) for row in sharing.values())
+    )
     causes = {people[row.record.patient]: row.cause for row in objectors if row.record.patient in people}
     pairs = set[tuple[int, int]]()
     for row in rows:

@@ -404,7 +404,7 @@ def copies(tmp_path):
     """The DICOM files a and b have the same pixels, as have those of six bystanders."""
     colours = {"a": 1, "b": 1, "c": 2, "e": 3} | {name: max(15, number + 10) for number, name in enumerate(BYSTANDERS)}
     for name, colour in colours.items():
-        write_dicom(tmp_path / f"d/{name}.dcm", np.full((8, 8), colour, np.uint8), PatientID=name, Modality="DX")
+        write_dicom(tmp_path / f"d/{name}.dcm", colour * np.eye(8, dtype=np.uint8), PatientID=name, Modality="DX")
 
 
 @pytest.mark.usefixtures("copies")
@@ -435,11 +435,12 @@ def test_copy_is_found_in_a_list_of_patients(read):
     assert kept(read("a,x,no", "b,x,yes", "c,x,yes", header="patient,label,consent", others="{},y,yes")) == "c"
 
 
-def test_copy_excludes_its_whole_case(read, tmp_path):
+@pytest.mark.parametrize(("pattern", "expected"), [(np.eye(8), ""), (np.ones((8, 8)), "b")])
+def test_copy_excludes_its_whole_case_unless_it_is_blank(read, tmp_path, pattern, expected):
     for name, colour in {"p/a": 1, "q/b": 1, "q/c": 2}.items():
-        Image.new("L", (8, 8), colour).save(create_manifest(tmp_path, "", f"{name}.png").parent / f"{name}.png")
-    dataset = read("p,x,P1,no", "q,x,P2,yes", classes=CASES)
-    assert kept(dataset) == ""
+        create_manifest(tmp_path, "", f"{name}.png")
+        Image.fromarray((colour * pattern).astype(np.uint8)).save(tmp_path / f"{name}.png")
+    assert kept(read("p,x,P1,no", "q,x,P2,yes", classes=CASES)) == expected
 
 
 @pytest.mark.usefixtures("copies")
