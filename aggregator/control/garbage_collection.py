@@ -14,6 +14,7 @@ from functools import partial
 from aggregator.resources.vector import DataVector
 from aggregator.resources.version import ModelVersion
 from aggregator.store.files import Store
+from aggregator.store.fixed_thresholds import threshold_files
 
 
 def collect_garbage(
@@ -22,8 +23,8 @@ def collect_garbage(
     """Mark orphaned files, and delete those that have been marked for longer than `grace`.
 
     Returns:
-        The marks of what was deleted: "blob.<hospital>.<sha256>" for a vector's file, and "version.<name>" for a
-        version's files.
+        The marks of what was deleted: "blob.<hospital>.<sha256>" for a vector's file, and "version.<name>" or
+        "thresholds.<name>" for a version's files.
     """
     version_names = {version.name for version in versions}
     # Two kinds of vectors do not protect their files: a deleted vector, whose file may have reappeared, and a vector
@@ -40,6 +41,9 @@ def collect_garbage(
         deleters[f"blob.{hospital}.{sha256}"] = partial(store.delete_blob, hospital, sha256)
     for name in store.versions() - version_names:
         deleters[f"version.{name}"] = partial(store.delete_version, name)
+    for name, path in threshold_files(store.root).items():
+        if name not in version_names:
+            deleters[f"thresholds.{name}"] = path.unlink
 
     overdue = store.mark_orphans(deleters, now - grace)
     for mark in overdue:

@@ -9,15 +9,18 @@ Tests: tests/aggregator/embedded/test_reconciler.py, tests/aggregator/embedded/t
 
 import logging
 from collections.abc import Collection, Mapping
+from copy import deepcopy
 
 from aggregator.control.planning.versions import parse_evaluation
 from aggregator.resources.version import ModelVersion, Phase, served_by_policy
 from aggregator.store.files import Store
+from aggregator.store.fixed_thresholds import read_fixed_thresholds, save_fixed_thresholds, threshold_files
 from aggregator.store.restore_hold import RestoreHold
 from datavector.errors import DataVectorError, ReleaseError
 from datavector.evaluation.patient_counts import PatientEvaluation
 from datavector.release import SIGNATURE_FILE
 from datavector.release.lineage import read_description
+from datavector.release.pooled_results import keep_thresholds
 from datavector.release.schema import ReleaseInfo
 from datavector.release.signature import write_signature
 from datavector.release.states import delete_replaced_states, new_state, states_folder
@@ -45,18 +48,27 @@ def finalise_release(
     if version.status.phase is not Phase.READY:
         return version
     stored = read_description(store.release(version.name))
-    description = stored.copy()
+    description = deepcopy(stored)
+    if stored.get("interim", True) and (fixed := read_fixed_thresholds(store.root, version.name)):
+        description["interim"] = False
+        keep_thresholds(description["evaluation"], fixed)
+        if results is None:  # those in the report must be measured at these thresholds
+            loaded = store.load_evaluations(version.name)
+            results = {name: loaded[name] for name in loaded if name in stored["evaluation"]["hospitals"]}
     if results is not None:
         original = (store.report(version.name) or {}).get("evaluation")
-        description = with_results(stored, results, frozenset(source.hospital for source in version.sources), original)
+        contributors = frozenset(source.hospital for source in version.sources)
+        description = with_results(description, results, contributors, original)
         version = version.with_status(evaluation=parse_evaluation(description["evaluation"]))
     if about is not None:
         description["about"] = dict(about)
     # The state that ends this mark fixes the model's decisions. A status from before a kill cannot bring it back.
-    description["interim"] = version.status.is_interim and stored.get("interim", True)
-    if description == stored and version.status.release_digest and _is_published(version, store):
-        return version
-    return version.with_status(release_digest=_publish_state(version, store, description))
+    description["interim"] = version.status.is_interim and description.get("interim", True)
+    if not (description == stored and version.status.release_digest and _is_published(version, store)):
+        version = version.with_status(release_digest=_publish_state(version, store, description))
+    if description["evaluation"] and not description["interim"]:  # null in the oldest releases
+        save_fixed_thresholds(store.root, version.name, description["evaluation"])
+    return version
 
 
 def _publish_state(version: ModelVersion, store: Store, description: ReleaseInfo) -> str:
@@ -97,6 +109,10 @@ def publish_releases(versions: Collection[ModelVersion], store: Store, hold: Res
     store.link_releases({policy: version.name for policy, version in served.items() if not hold.awaited(version)})
     for name in complete:
         delete_replaced_states(store.release_home(name))
+    files = threshold_files(store.root)
+    for version in versions:
+        if version.status.phase is Phase.REVOKED and version.name in files:
+            files[version.name].unlink()
 
 
 def _is_published(version: ModelVersion, store: Store) -> bool:

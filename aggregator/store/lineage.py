@@ -60,6 +60,8 @@ class WithdrawnData:
                 return self.covers_vector(hospital, f"sha256:{sha256}")
             case ["versions" | "releases", version, *_]:
                 return version in self.versions
+            case ["released", name]:
+                return name.removesuffix(".thresholds") in self.versions
         return False
 
 

@@ -61,9 +61,7 @@ class FixedDecisions:
     def _check(self) -> None:
         for version in self._consortium.backend.registry.versions():
             state = self._consortium.store.release(version.name)
-            if version.status.phase is not Phase.READY:  # if it is built again, it is interim again
-                self.given.pop(version.name, None)
-            elif state not in self._checked and state.exists():
+            if version.status.phase is Phase.READY and state not in self._checked and state.exists():
                 self._checked.add(state)
                 description = read_description(state)
                 by_class = results_by_class(description)

@@ -7,6 +7,7 @@ import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
+from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from unittest.mock import patch
@@ -23,14 +24,16 @@ from agent.settings import AgentSettings, Tls
 from aggregator.control.publishing import finalise_release
 from aggregator.control.reconciler import Reconciler
 from aggregator.embedded.main import open_registry
-from aggregator.store.backup import restore, save
+from aggregator.store.backup import BackupRepository, restore, save
 from aggregator.store.files import RESTORED_MARKER, Store
+from aggregator.store.fixed_thresholds import threshold_files
 from datavector import export_release, load_release
 from datavector.evaluation.patient_counts import PatientEvaluation
 from datavector.inference.predict import Model
 from datavector.release import DESCRIPTION_FILE
-from datavector.release.lineage import read_description
+from datavector.release.lineage import read_description, released_thresholds
 from datavector.release.verify import verify_release
+from datavector.utils.clock import utc_now
 from datavector.wire.evaluation_reports import write_evaluation
 from datavector.wire.names import EvaluationReport
 from tests.aggregator.images import evaluate_locally, reference, synthetic_images, with_shared_head
@@ -46,14 +49,17 @@ class Study:
     def __init__(self, receiver: Serving, hospitals: list[Hospital]) -> None:
         self.receiver = receiver
         self.link = receiver.store.root / "releases" / "small"
-        north, south, self.west = hospitals
+        north, south, self.west = self.hospitals = hospitals
         receiver.registry.set_policies([policy_for_base(north.base, generations={"most": 0})])
         receiver.publish()
         for hospital in (north, south):
             hospital.send()
         self.version = receiver.release().name
-        for hospital in (north, south):
-            hospital.evaluate_release()
+        north.evaluate_release()
+        receiver.reconcile()
+        self.interim_thresholds = released_thresholds(self.link)
+        save(str(north.folder / "early-backups"), receiver.store.root, keep_days=1)
+        south.evaluate_release()
         assert not receiver.release().status.is_interim
 
     def validate(self, *, swaps_labels: bool = False) -> None:
@@ -269,3 +275,40 @@ def test_saved_status_that_changes_nothing_in_the_release_builds_no_state(study)
 def test_outdated_status_does_not_make_a_finished_release_interim(study):
     finalise_release(study.receiver.release().with_status(is_interim=True), study.receiver.store)
     assert read_description(study.receiver.store.release(study.version))["interim"] is False
+
+
+def test_version_that_is_built_again_has_its_thresholds(study, ca):
+    fixed = released_thresholds(study.link)
+    study.receiver.store.delete_version(study.version)
+    for hospital in study.hospitals[:2]:
+        study.receiver.reconcile()
+        hospital.client.poll()
+    assert study.receiver.release().name == study.version
+    assert (Model.open(study.link, ca).thresholds, reported(study.link)) == (fixed, {})
+    study.hospitals[0].evaluate_release()
+    study.receiver.reconcile()
+    assert (released_thresholds(study.link), reported(study.link)) == (fixed, {"north": False})
+
+
+def test_backup_of_the_interim_version_gets_the_thresholds_of_a_later_backup(study, tmp_path, monkeypatch):
+    store, before = study.receiver.store, utc_now()
+    monkeypatch.setattr("aggregator.store.backup.utc_now", lambda: before + timedelta(minutes=1))
+    save(str(tmp_path / "early-backups"), store.root, keep_days=1)
+    restore(str(tmp_path / "early-backups"), tmp_path / "restored", at=before, if_empty=False)
+    restored = Store(tmp_path / "restored", signing=store.signing)
+    assert released_thresholds(restored.release(study.version)) == study.interim_thresholds
+    reconcile(restored)
+    release = restored.release(study.version)
+    assert released_thresholds(release) == released_thresholds(study.link) != study.interim_thresholds
+    assert reported(release) == {"north": False}
+
+
+def test_revocation_deletes_the_thresholds_in_the_store_and_in_backups(study, tmp_path):
+    root, backups = study.receiver.store.root, BackupRepository(str(tmp_path / "early-backups"))
+    (path,) = (str(file.relative_to(root)) for file in threshold_files(root).values())
+    assert path in backups.save(root, keep=timedelta(days=1)).files
+    study.hospitals[0].client.withdraw()
+    study.receiver.reconcile()
+    backups.save(root, keep=timedelta(days=1))
+    assert not threshold_files(root)
+    assert not any(path in backups.read(name).files for name in backups.names())
