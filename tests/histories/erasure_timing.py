@@ -1,4 +1,4 @@
-"""What an erasure with a deadline of 28 days costs: `python -m tests.histories.erasure_timing 3 8 20` prints a table.
+"""What an erasure with a deadline of 28 days costs: `python -m tests.histories.erasure_timing 3 8` prints a table.
 
 All hospitals are in `expectedMembers`, and `waitSeconds` is a day above the time between two connections. They connect
 at even intervals, and the first asks just after its connection. Another one asks ten days later, or is absent.
