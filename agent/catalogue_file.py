@@ -25,7 +25,7 @@ from agent.transport.erasure_request import ErasureRequest, read_erasures
 from datavector.data import ImageDataset
 from datavector.data.image_identity import KnownFiles
 from datavector.errors import DataVectorError
-from datavector.utils.disk_reserve import RESERVE_BYTES, ensure_reserve
+from datavector.utils.disk_reserve import RESERVE_BYTES, ensure_reserve, with_reserve
 from datavector.utils.fs import atomic_write, locked
 from datavector.utils.paths import exists
 
@@ -123,7 +123,7 @@ def _parse(content: bytes) -> Catalogue:
 def locked_catalogue(state: StateFolder) -> Iterator[None]:
     """Keep other processes from changing the catalogue, since none may undo an exclusion."""
     if migrations.has_old_records(state):  # or an earlier version could go on with its own records
-        migrations.migrate(state)
+        with_reserve(state.root, lambda: migrations.migrate(state))
     with locked(state.catalogue_lock):
         yield
 
