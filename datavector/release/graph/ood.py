@@ -43,7 +43,7 @@ class OodOptions(NamedTuple):
 
     Attributes:
         margin: the highest factor on the threshold. An early block also tells scanners apart, which must pass.
-        mean_noise: the standard deviation of the noise on the mean, in units of a typical image's effect on it.
+        mean_noise: the standard deviation of the noise on the mean, in units of a typical patient's effect on it.
     """
 
     block: int = 0
@@ -96,7 +96,7 @@ class OodDetector:
             features: those of the reference set, shape (images, features).
             seed: of the noise. It must be secret, and the same for all releases, so that they do not average it out.
             patients: a number for each image. One patient's images resemble each other, so they share a fold, and
-                count once towards the number of components.
+                count once towards the number of components and the noise.
             foreign: the features of synthetic images, which limit the margin.
         """
         if len(features) < MIN_IMAGES or not np.isfinite(features).all():
@@ -115,7 +115,7 @@ class OodDetector:
         detector = _fit(features, patients, options)
         room = np.inf if foreign is None else float(detector.distances(foreign).min()) / threshold
         threshold *= float(np.clip((room / ROOM_WITHOUT_MARGIN) ** ROOM_EXPONENT, 1, options.margin))
-        noise_std = options.mean_noise * np.sqrt(features.var(axis=0).sum()) / len(features)
+        noise_std = options.mean_noise * _typical_effect_on_mean(features, patients)
         mean = np.random.default_rng(seed).normal(detector.mean, noise_std).astype(FLOAT)
         # The noise is nearly orthogonal to every image, so it adds the same to all squared distances.
         threshold = float(np.hypot(threshold, detector.distances(mean[None])[0]))
@@ -156,6 +156,13 @@ def _count_features(base: BaseModelFolder, block: int) -> int:
         return base.features
     layer = base.trainable_layout.by_name.get(f"{LAYER_AFTER_BLOCK.format(block)}.weight")
     return layer.elements if layer else 0
+
+
+def _typical_effect_on_mean(features: FloatArray, patients: NDArray[np.int64]) -> float:
+    """Return the root mean square of the distances by which each patient's images move the mean."""
+    effects = np.zeros((patients.max() + 1, features.shape[1]))
+    np.add.at(effects, patients, (features - features.mean(axis=0)) / len(features))
+    return float(np.sqrt((effects**2).sum(axis=1).mean()))
 
 
 def _fit(features: FloatArray, patients: NDArray[np.int64], options: OodOptions) -> OodDetector:

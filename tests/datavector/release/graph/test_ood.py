@@ -116,6 +116,14 @@ def test_rank_counts_patients_and_not_images(patients, rank):
     assert (detector.components.any(axis=1).sum(), len(detector.components)) == (rank, max(rank, 1))
 
 
+def test_more_images_of_the_same_patients_do_not_lessen_the_noise():
+    features = np.random.default_rng(0).normal(size=(40, 32)).astype(np.float32)
+    options = OodOptions(mean_noise=1.5)
+    single = OodDetector.fit(features, options)
+    repeated = OodDetector.fit(np.repeat(features, 8, axis=0), options, patients=np.repeat(np.arange(40), 8))
+    np.testing.assert_allclose(repeated.mean, single.mean, atol=1e-5)
+
+
 def test_small_reference_set_gets_no_components_and_a_mean_whose_noise_raises_no_alarms(tmp_path: Path, monkeypatch):
     register_tiny_dinov2(monkeypatch)
     options = OodOptions.for_base(small_base(tmp_path / "base", ("a", "b")), 20)
