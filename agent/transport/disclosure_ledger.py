@@ -281,11 +281,12 @@ class Ledger:
         """Record the aggregator's withdrawals that stand for these base models and are lacking here. Say if any was.
 
         Its rejoins are never recorded: only a person at the hospital can allow the agent to send again.
-        The withdrawn vectors are, so that the agent can repeat them after a rejoin.
+        The withdrawn vectors and results are, so that the agent can repeat them after a rejoin.
         """
         remote = WithdrawalRecords.from_message(account)
         withdrawn = [(vector.base_digest, vector.sha256) for vector in account.withdrawn]
         vectors = [vector for vector in withdrawn if vector[0] in bases]
+        results = [sent.version for sent in account.withdrawn_results if sent.base_digest in bases]
         is_recovered = False
         for base in sorted(bases):
             local = self.withdrawal_records()
@@ -293,7 +294,7 @@ class Ledger:
             for name, scope in sorted((local | remote).standing(base)):
                 if name not in known:
                     is_partly_lifted = any(rejoin.name == name for rejoin in remote.rejoins)
-                    payload = {"name": name, "recovered": True, "vectors": vectors}
+                    payload = {"name": name, "recovered": True, "vectors": vectors, "results": results}
                     self.decide(EntryKind.WITHDRAWAL, base if is_partly_lifted else scope, payload)
                     is_recovered = True
         return is_recovered

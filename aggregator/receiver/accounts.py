@@ -93,6 +93,9 @@ class Accounts:
         records = read_withdrawals(self._store.root, hospital)
         if any(records.standing(withdrawal.base) for withdrawal in records.withdrawals):
             account.withdrawn.extend(self._resources.last_withdrawn(hospital))
+            for version in self._resources.versions():
+                if records.standing(version.spec.base_model_ref):
+                    account.withdrawn_results.add(base_digest=version.spec.base_model_ref, version=version.name)
         return records.add_to(account)
 
     def earlier_erasures(self, hospital: str) -> bytes:

@@ -54,6 +54,24 @@ def test_results_stay_out_of_the_report_until_their_hospital_confirms(new_consor
     assert reported() == ([*"ab"] if has_withdrawn else [*"abc"])
 
 
+def test_results_stay_withdrawn_after_a_lost_state_folder_a_rejoin_and_a_restore(new_consortium):
+    consortium = new_consortium(generations={"most": 0})
+    consortium.start("a", "b")
+    consortium.start("c", training={"enabled": False})
+    consortium.finish_updates()
+    consortium.run(2 * HOUR)
+    name = consortium.served.name
+    assert "c" in consortium.store.evaluators(name)
+    consortium.back_up()
+    consortium.withdraw("c")
+    consortium.restore_agent("c", {})
+    consortium.rejoin("c")
+    consortium.restore()
+    consortium.start("c", training={"enabled": False}, evaluation={"max_per_day": 0})
+    consortium.run(2 * HOUR)
+    assert consortium.store.evaluators(name) == {"a", "b"}
+
+
 def test_restored_aggregator_takes_the_vector_of_a_hospital_whose_rejoin_it_has_lost(new_consortium):
     consortium = new_consortium(generations={"most": 0}, trigger={"minIntervalSeconds": 0})
     consortium.start(*"abc", every=DAY)

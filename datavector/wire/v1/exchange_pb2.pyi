@@ -257,7 +257,7 @@ class Erasure(_message.Message):
     def __init__(self, name: _Optional[str] = ..., requested: _Optional[int] = ..., deadline: _Optional[int] = ..., within: _Optional[int] = ..., base_digests: _Optional[_Iterable[str]] = ..., vectors: _Optional[_Iterable[_Union[SentVector, _Mapping]]] = ..., results: _Optional[_Iterable[str]] = ..., withdrawn: _Optional[int] = ..., revoked_versions: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Account(_message.Message):
-    __slots__ = ("erasures", "vectors", "results", "base_digests", "restored", "now", "earlier_erasures", "withdrawals", "rejoins", "withdrawn")
+    __slots__ = ("erasures", "vectors", "results", "base_digests", "restored", "now", "earlier_erasures", "withdrawals", "rejoins", "withdrawn", "withdrawn_results")
     ERASURES_FIELD_NUMBER: _ClassVar[int]
     VECTORS_FIELD_NUMBER: _ClassVar[int]
     RESULTS_FIELD_NUMBER: _ClassVar[int]
@@ -268,6 +268,7 @@ class Account(_message.Message):
     WITHDRAWALS_FIELD_NUMBER: _ClassVar[int]
     REJOINS_FIELD_NUMBER: _ClassVar[int]
     WITHDRAWN_FIELD_NUMBER: _ClassVar[int]
+    WITHDRAWN_RESULTS_FIELD_NUMBER: _ClassVar[int]
     erasures: _containers.RepeatedCompositeFieldContainer[Erasure]
     vectors: _containers.RepeatedCompositeFieldContainer[SentVector]
     results: _containers.RepeatedCompositeFieldContainer[SentResults]
@@ -278,7 +279,8 @@ class Account(_message.Message):
     withdrawals: _containers.RepeatedCompositeFieldContainer[WithdrawalName]
     rejoins: _containers.RepeatedCompositeFieldContainer[WithdrawalName]
     withdrawn: _containers.RepeatedCompositeFieldContainer[SentVector]
-    def __init__(self, erasures: _Optional[_Iterable[_Union[Erasure, _Mapping]]] = ..., vectors: _Optional[_Iterable[_Union[SentVector, _Mapping]]] = ..., results: _Optional[_Iterable[_Union[SentResults, _Mapping]]] = ..., base_digests: _Optional[_Iterable[str]] = ..., restored: _Optional[int] = ..., now: _Optional[int] = ..., earlier_erasures: _Optional[_Union[FileInfo, _Mapping]] = ..., withdrawals: _Optional[_Iterable[_Union[WithdrawalName, _Mapping]]] = ..., rejoins: _Optional[_Iterable[_Union[WithdrawalName, _Mapping]]] = ..., withdrawn: _Optional[_Iterable[_Union[SentVector, _Mapping]]] = ...) -> None: ...
+    withdrawn_results: _containers.RepeatedCompositeFieldContainer[SentResults]
+    def __init__(self, erasures: _Optional[_Iterable[_Union[Erasure, _Mapping]]] = ..., vectors: _Optional[_Iterable[_Union[SentVector, _Mapping]]] = ..., results: _Optional[_Iterable[_Union[SentResults, _Mapping]]] = ..., base_digests: _Optional[_Iterable[str]] = ..., restored: _Optional[int] = ..., now: _Optional[int] = ..., earlier_erasures: _Optional[_Union[FileInfo, _Mapping]] = ..., withdrawals: _Optional[_Iterable[_Union[WithdrawalName, _Mapping]]] = ..., rejoins: _Optional[_Iterable[_Union[WithdrawalName, _Mapping]]] = ..., withdrawn: _Optional[_Iterable[_Union[SentVector, _Mapping]]] = ..., withdrawn_results: _Optional[_Iterable[_Union[SentResults, _Mapping]]] = ...) -> None: ...
 
 class SentResults(_message.Message):
     __slots__ = ("base_digest", "version")
