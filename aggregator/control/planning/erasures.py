@@ -11,9 +11,10 @@ from datetime import datetime, timedelta
 from typing import NamedTuple
 
 from aggregator.control.planning.actions import Action, CarryOutErasure, SaveErasure, WakeAt
+from aggregator.control.planning.pins import last_pin_change
 from aggregator.control.planning.policy_state import PolicyState
 from aggregator.control.planning.snapshot import Snapshot
-from aggregator.resources.version import PINNED, SERVED, ModelVersion, Phase, served_by_policy
+from aggregator.resources.version import SERVED, ModelVersion, Phase, served_by_policy
 from aggregator.store.scheduled_withdrawals import ScheduledWithdrawal
 
 HANDOVER = timedelta(minutes=2)  # for servers to fetch and load the replacement
@@ -38,7 +39,7 @@ def plan_erasure(erasure: ScheduledWithdrawal, snapshot: Snapshot, now: datetime
         return WakeAt(min(erasure.deadline, *waits))
     if erasure.unneeded_at is None:
         return SaveErasure(erasure.model_copy(update={"unneeded_at": now}))
-    due_at = min(erasure.deadline, erasure.unneeded_at + HANDOVER)
+    due_at = min(erasure.deadline, max(erasure.unneeded_at, last_pin_change(snapshot.versions)) + HANDOVER)
     return CarryOutErasure(erasure) if now >= due_at else WakeAt(due_at)
 
 
@@ -50,7 +51,7 @@ def awaited_followers(erasure: ScheduledWithdrawal, state: PolicyState, now: dat
     replacements = (version for version in later if version.name not in holding and _was_served(version))
     replaced_at = min(map(_served_since, replacements), default=None)
     if replaced_at:  # a pin may have kept clients from the replacement
-        replaced_at = max(replaced_at, *(version.condition(PINNED).last_transition_time for version in merges))
+        replaced_at = max(replaced_at, last_pin_change(merges))
     until = replaced_at + state.policy.spec.generations.max_wait if replaced_at else erasure.deadline
     hospitals = {name for name, agent in state.agents.items() if now < until and {*holding} & {*agent.releases}}
     return Followers(hospitals, until)

@@ -10,6 +10,7 @@ from datetime import datetime
 
 from aggregator.control.planning.actions import Action, SaveStatus
 from aggregator.control.planning.policy_state import PolicyState
+from aggregator.resources.common import UNIX_EPOCH
 from aggregator.resources.version import PINNED, ModelVersion, Phase, PinSource, newest_passed
 from datavector.errors import NotFound
 from datavector.utils.console import format_list
@@ -41,6 +42,11 @@ def move_pin(
         elif version.name != name and version.pin_source:
             changed.append(version.with_status({PINNED: ("False", "Unpinned", "")}, now))
     return changed
+
+
+def last_pin_change(versions: Iterable[ModelVersion]) -> datetime:
+    """Return when one of these versions was last pinned or unpinned, from when clients need time to switch."""
+    return max((version.condition(PINNED).last_transition_time for version in versions), default=UNIX_EPOCH)
 
 
 def why_not_pinnable(version: ModelVersion | None) -> str:

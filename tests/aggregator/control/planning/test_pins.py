@@ -3,6 +3,7 @@
 import pytest
 
 from aggregator.control.planning.actions import WakeAt
+from aggregator.control.planning.erasures import HANDOVER
 from aggregator.resources.update import Outcome, StepName
 from aggregator.resources.version import PINNED, Phase
 from tests.aggregator.control.planning.test_erasures import next_action
@@ -136,3 +137,15 @@ def test_erasure_waits_for_the_end_of_a_pin_and_then_for_hospitals_to_switch():
     assert next_action(planner) == WakeAt(planner.state.erasures[0].deadline)
     planner.edit(pinnedVersion=None)
     assert next_action(planner) == WakeAt(at(planner.seconds + DAY))
+
+
+def test_pin_during_an_erasures_handover_gives_servers_another_when_it_ends():
+    planner = Planner.with_model()
+    old = planner.newest.name
+    planner.erase("a")
+    update(planner)
+    planner.change(erasures=(next_action(planner).erasure,))
+    planner.edit(pinnedVersion=old)
+    planner.wait(5 * DAY)
+    planner.edit(pinnedVersion=None)
+    assert next_action(planner) == WakeAt(at(planner.seconds) + HANDOVER)
