@@ -2,6 +2,8 @@
 
 A patient is a permanent number, which images and IDs point to. IDs, pixels, file names and labels appear only as
 digests under `History.key`, so that they cannot be matched with the digests in other files.
+
+Tests: tests/agent/catalogue/test_file.py, tests/agent/participant/test_patient_show.py.
 """
 
 import hashlib

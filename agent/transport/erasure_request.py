@@ -6,6 +6,8 @@ ERASURE  -->  ERASURE_RECEIPT  -->  ERASURE_WITHDRAWAL  -->  ERASURE_CONFIRMATIO
 
 Only the aggregator's clock withdraws anything, since a hospital's may be wrong. So a new request says how much time
 there is, and the aggregator sets the date. The agent then repeats that date, so that a restore extends nothing.
+
+Tests: tests/agent/participant/test_erasure.py.
 """
 
 from collections.abc import Sequence
