@@ -18,7 +18,13 @@ from agent.state_folder import StateFolder
 from agent.transport.disclosure_ledger import EntryKind
 from aggregator.store.files import Store
 from datavector.artifacts.base_model import BaseModelFolder
-from datavector.evaluation.patient_counts import PatientEvaluation, PatientFlow, evaluate_logits, evaluate_subgroups
+from datavector.evaluation.patient_counts import (
+    Baseline,
+    PatientEvaluation,
+    PatientFlow,
+    evaluate_logits,
+    evaluate_subgroups,
+)
 from datavector.evaluation.patient_ids import PatientIds
 from datavector.evaluation.roc import SCORE_BINS
 from datavector.labels import Classes, multilabel_classes
@@ -35,7 +41,9 @@ def populated_evaluation(*, is_multilabel: bool) -> tuple[PatientEvaluation, Cla
     results = evaluate_logits(labels, logits, min_patients=5, is_ood=np.arange(47) < 2)
     subgroups = evaluate_subgroups(labels[2:], logits[2:], [], [{"sex": "female"}] * 45, 5)
     flow = PatientFlow(training=90, held_out=52, left_out=5)
-    return PatientEvaluation(results, subgroups, {"labels": "histology"}, False, flow, PatientIds.SOME, 45), classes
+    baseline = Baseline(71, 6, -1, 13) if is_multilabel else None  # it needs untouched patients
+    about = {"labels": "histology"}
+    return PatientEvaluation(results, subgroups, about, is_multilabel, flow, PatientIds.SOME, 45, baseline), classes
 
 
 def flatten(record: Any, path: str = "") -> dict[str, Any]:
@@ -107,6 +115,7 @@ MESSAGES = {
         touched=True,
         patients={"taught": 90, "held_out": 30, "left_out": 5, "evaluated": 22},
         patient_ids=PATIENT_IDS_SOME,
+        baseline={"auroc": 71, "difference": 6, "low": -4, "high": 13},
     ),
 }  # fmt: skip
 
