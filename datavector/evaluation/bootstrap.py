@@ -33,7 +33,7 @@ Z_95 = 1.96
 # The multiples of the unseen variance that an AUROC gets, and a difference of two. Within hospitals, with 6 positives,
 # they raise the coverage from 85% and 91% to 94%. The plain AUROC gets more, because a hospital decides by it whether
 # to serve a model, and may have only 5 patients on each side.
-AUROC_WIDENING = {AUROC_WITHIN: (0.25, 0.1), AUROC: (2.5, 0.25)}
+AUROC_WIDENING = {AUROC_WITHIN: (0.25, 0.1), AUROC: (2.5, 1.0)}
 
 
 @dataclass(frozen=True, eq=False)

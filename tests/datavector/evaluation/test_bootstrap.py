@@ -137,6 +137,20 @@ def test_balanced_accuracy_is_undefined_with_a_single_class():
     assert np.isnan([result.estimate("balanced_accuracy"), result.estimate("auroc")]).all()
 
 
+def test_paired_auroc_interval_covers_the_difference_of_two_good_models_on_ten_patients():
+    """Both often rank so few patients perfectly, which leaves the resamples without any variation."""
+    rng = np.random.default_rng(0)
+    labels = np.arange(10) % 2
+    covered = []
+    for _ in range(150):
+        shared = rng.normal(size=10)
+        pair = [(shared + rng.normal(size=10)) / np.sqrt(2) + shift * labels for shift in (2.326, 1.466)]
+        first, second = (score(np.outer(scores, [0, 1]), labels, [*map(str, range(10))]) for scores in pair)
+        _, low, high = (first - second).estimate("auroc")
+        covered.append(low <= 0.95 - 0.85 <= high)  # the AUROCs of these shifts
+    assert np.mean(covered) >= 0.93
+
+
 def test_paired_auroc_interval_is_as_wide_as_delongs():
     rng = np.random.default_rng(0)
     labels = np.arange(200) % 2
