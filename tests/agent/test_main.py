@@ -24,7 +24,7 @@ from datavector.utils.fs import write_json
 from datavector.utils.log import configure_logging
 from datavector.wire.v1.exchange_pb2 import PolicyInfo, VectorInfo
 from tests.agent.conftest import make_agent_settings
-from tests.agent.loops import poll_releases, stand_by
+from tests.agent.loops import draw_up_roster, poll_releases, stand_by
 
 
 @pytest.fixture
@@ -157,6 +157,7 @@ def test_withdrawal_by_aggregator_is_recorded_and_replayed_after_restore(
     aggregator, poll_args, start_receiver, connect, tmp_path, capsys
 ):
     north, inputs, announcement = poll_args
+    draw_up_roster(north, inputs)
     StateFolder(north.settings.state).ledger.path.symlink_to(aggregator.client.ledger.path)
     aggregator.receiver.reconcile()
     (vector,) = aggregator.receiver.registry.vectors()
