@@ -45,7 +45,7 @@ def test_erasure_guide_ends_with_a_complete_record(new_consortium):
     images = sorted((consortium.data / "north").glob("*/*.png"))
     rows = [f"{path},p{number},{path.parent.name}\n" for number, path in enumerate(images)]
     (north / "manifest.csv").write_text("".join(["file,patient,label\n", *rows]))
-    consortium.agent("south", aggregator.address, "--once", evaluation=NO_EVALUATION).succeed()
+    consortium.agent("south", aggregator.address, "--once").succeed()  # without evaluations, it would send no top-up
     changes = {"data": {"path": "manifest.csv"}, "evaluation": NO_EVALUATION}
     consortium.agent("north", aggregator.address, "--once", **changes).succeed()
     aggregator.wait_for("Ready", "north", "south")
