@@ -489,7 +489,7 @@ class Receiver:
         completed = self._keep_withdrawals(call.hospital, records, request)
         is_leaving = not (request.only_sent or request.base_digest)
         self._accounts.accept(call.hospital, request.erasures, is_leaving=is_leaving)
-        for withdrawal in (request, *completed):
+        for withdrawal in completed if request.only_sent else (request, *completed):
             await self._stop_waiting_for(call.hospital, withdrawal)
         if request.only_sent:
             self._record_replay(call, request)
@@ -557,10 +557,7 @@ class Receiver:
             with suppress(DataVectorError, OSError):  # nothing may keep a withdrawal from being confirmed
                 status = read_agents(self.store, policy.name).get(hospital)
                 base = await self._policy_base(policy)
-                if not (status and base and request.base_digest in ("", base.digest)):
-                    continue
-                has_rejoined = request.only_sent and status.last_evaluated not in request.results
-                if not has_rejoined:
+                if status and base and request.base_digest in ("", base.digest):
                     self._save_agent(policy.name, hospital, status_after_withdrawal(status))
 
     async def _preview_withdrawal(self, request: WithdrawRequest, call: Call) -> WithdrawReply:

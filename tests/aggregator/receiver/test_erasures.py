@@ -12,10 +12,11 @@ from aggregator.receiver.accounts import ERASURES_IN_ACCOUNT
 from aggregator.resources.version import Phase
 from aggregator.store.backup import restore, save
 from aggregator.store.scheduled_withdrawals import read_scheduled
+from aggregator.store.updates import read_agents
 from datavector.errors import ArtifactError, NotReady, ProtocolError
 from datavector.utils.clock import DAY, utc_now
 from datavector.wire.names import EvaluationReport
-from datavector.wire.v1.exchange_pb2 import Erasure, Network, SentVector
+from datavector.wire.v1.exchange_pb2 import Erasure, Network, SentVector, WithdrawReply, WithdrawRequest
 from tests.aggregator.receiver.test_generations import HOSPITALS, Federation, base, start  # noqa: F401  fixtures
 from tests.peers.serving import policy_for_base
 
@@ -164,6 +165,13 @@ def test_many_erasures_grow_neither_a_poll_nor_the_ledger_with_their_square(fede
     download = north.poll().account.earlier_erasures
     with pytest.raises(ArtifactError):
         federation.clients["south"].fetch(download, north.ledger.path.with_name("stolen"))
+
+
+def test_repeating_erased_results_does_not_count_as_leaving(federation):
+    north = federation.clients["north"]
+    served = federation.receiver.release().name
+    north.unary("RepeatWithdrawal", WithdrawRequest(results=[served]), WithdrawReply)
+    assert read_agents(federation.receiver.store, "small")["north"].evaluation_refusal == ""
 
 
 def test_request_lists_no_other_hospitals_vectors(federation):
