@@ -526,8 +526,11 @@ class Receiver:
         """Yield each policy that serves a model now, and would serve none without the `revoked` versions."""
         for policy in self.resources.policies():
             versions = self._policy_versions(policy.name)
-            remaining = (version for version in versions if version.name not in revoked)
-            if newest_served(versions) and not newest_served(remaining):
+            served = newest_served(versions)
+            remaining = [version for version in versions if version.name not in revoked]
+            if served and served.status.is_last:  # hospitals have evaluated no earlier merge, so it is no substitute
+                remaining = [version for version in remaining if version.status.is_last]
+            if served and not newest_served(remaining):
                 cohort_size = policy.status.cohort_size
                 willing = set(policy.status.top_up_hospitals) - {hospital}
                 yield LostModel(policy=policy.name, cohort_size=cohort_size, lacks_top_ups=len(willing) < cohort_size)

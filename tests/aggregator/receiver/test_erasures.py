@@ -174,6 +174,12 @@ def test_repeating_erased_results_does_not_count_as_leaving(federation):
     assert read_agents(federation.receiver.store, "small")["north"].evaluation_refusal == ""
 
 
+def test_preview_does_not_count_an_unevaluated_merge_as_a_substitute(federation):
+    served = federation.receiver.release().name
+    preview = federation.clients["north"].preview_erasure([], [served], sends_replacement=True)
+    assert (preview.revoked_versions, [lost.policy for lost in preview.lost_models]) == ([served], ["small"])
+
+
 def test_request_lists_no_other_hospitals_vectors(federation):
     served = federation.receiver.release().name
     assert request(federation, 0 * DAY, sender="south").revoked_versions == []
