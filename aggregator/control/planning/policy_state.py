@@ -46,7 +46,7 @@ class PolicyState:
         reports: The reports of finished jobs.
         evaluators: The hospitals that have evaluated each Ready version.
         contradictions: For each Ready version, the classes on which it does clearly worse than chance, by hospital.
-        with_outdated_results: The versions whose `contradictions` have changed since their release was written.
+        with_outdated_results: The versions whose release lacks results, or has other `contradictions`.
         evaluation_results: The results of each Ready version. They are loaded only for a policy with a gate.
         thresholds: Those that each built version's clients use, by class and name. They are fixed once it is finished.
         running, failures, troubles: What the `JobRunner` reports.
@@ -183,6 +183,11 @@ class PolicyState:
         passed = self.newest_passed
         newer = self.merges[self.merges.index(passed) + 1 :] if passed in self.merges else self.merges
         return tuple(version for version in newer if version.status.phase is Phase.READY and not version.is_served)
+
+    def has_enough_results(self, version: ModelVersion) -> bool:
+        """Whether `minHospitals` of a version's contributors have evaluated it."""
+        evaluators = self.evaluators.get(version.name, frozenset())
+        return len(evaluators.intersection(version.hospitals)) >= self.policy.spec.trigger.min_hospitals
 
     # --- Hospitals
 

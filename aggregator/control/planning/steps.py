@@ -111,7 +111,7 @@ def evaluate(state: PolicyState, update: UpdateStatus, now: datetime) -> Step:
         state, update, delivered, lambda name: state.agent(name).evaluation_decline_cause(version), reported
     )
     contributors = set(model.hospitals)
-    has_enough = len(contributors & delivered) >= state.policy.spec.trigger.min_hospitals
+    has_enough = state.has_enough_results(model)
     deadline = _deadline(state, update, now)
     # An agent that has never polled for this policy works for another one of the same base model.
     if not has_enough and contributors.intersection(update.awaited_hospitals or (), state.agents):

@@ -223,12 +223,20 @@ def _quarantine(outliers: Mapping[str, str], state: PolicyState, now: datetime) 
 
 
 def _end_interim(state: PolicyState) -> list[Action]:
-    """Unmark the interim versions once no update runs. While one does, unmark only earlier updates' last models."""
+    """Finish the interim versions whose update has ended without finishing them, as when another has replaced it."""
     update = state.policy.status.update
-    interim = [version for version in state.versions if version.status.is_interim]
-    if update and update.is_running:
-        interim = [version for version in interim if version.status.is_last and version.name != update.version]
-    return [finish(version) for version in interim]
+    is_running = bool(update and update.is_running)
+
+    def is_due(version: ModelVersion) -> bool:
+        if not version.status.is_last:
+            return not is_running
+        if update and is_running and version.name == update.version:
+            return False
+        # Finishing would let it replace the clients' model. Hospitals go on evaluating it until there is a newer one.
+        is_fit = state.has_enough_results(version) and not state.erasure_deadline(version)
+        return version.is_served or is_fit or version.status.phase is not Phase.READY
+
+    return [finish(version) for version in state.versions if version.status.is_interim and is_due(version)]
 
 
 def _record_new_evaluations(state: PolicyState) -> list[Action]:

@@ -160,8 +160,13 @@ def state_after_job(merge_policy: MergePolicy, **changes: Any) -> PolicyState:
     return replace(state, **{"versions_with_thresholds": frozenset({old.name}), **changes})
 
 
+def after_its_update(state: PolicyState) -> PolicyState:
+    state, new = settle(state)
+    return replace(state, versions=(state.versions[0], new.with_status(is_interim=False)))
+
+
 def test_version_without_thresholds_is_held_while_served_one_has_them():
-    state, new = settle(state_after_job(policy()))
+    state, new = settle(after_its_update(state_after_job(policy())))
     old = state.versions[0]
     assert newest_served(state.versions) is old
     assert hold_reason(state).startswith("it waits for a hospital to evaluate it, as it has no thresholds")
@@ -173,9 +178,10 @@ def test_version_without_thresholds_is_held_while_served_one_has_them():
 
 def test_version_is_served_after_its_update_if_clients_lose_no_thresholds():
     for with_thresholds in ((), [model_version.name for model_version in state_after_job(policy()).versions]):
-        _, new = settle(state_after_job(policy(), versions_with_thresholds=frozenset(with_thresholds)))
+        _, new = settle(
+            after_its_update(state_after_job(policy(), versions_with_thresholds=frozenset(with_thresholds)))
+        )
         assert new.is_served
-        assert not new.status.is_interim
 
 
 def test_version_without_thresholds_replaces_revoked_one():

@@ -639,6 +639,27 @@ def test_last_model_is_finished_once_its_update_is_replaced_and_a_parent_is_not(
     assert planner.state.finished_model is planner.newest
 
 
+def test_last_model_of_a_replaced_update_replaces_a_finished_one_only_with_enough_results():
+    planner = collecting("abc")
+    finished = planner.state.served.name
+    planner.retrain("abc")
+    planner.evaluate("a")
+    last = planner.newest.name
+    planner.edit(method={"name": "mean"})
+    assert (planner.update.number, planner.state.served.name) == (3, finished)
+    planner.change(evaluators={last: frozenset("ab")})
+    assert planner.state.finished_model.name == last
+
+
+def test_last_model_that_an_erasure_overtakes_replaces_no_finished_one():
+    planner = collecting("abc")
+    finished = planner.state.served.name
+    planner.retrain("abc")
+    planner.evaluate("ab")
+    planner.erase("a")
+    assert (planner.update.number, planner.state.served.name) == (3, finished)
+
+
 def test_parent_model_is_served_once_the_finished_model_is_revoked():
     planner = collecting("abc")
     planner.withdraw("a", "a-1", "a-2")
