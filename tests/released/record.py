@@ -215,14 +215,12 @@ def run_study(deployment: Deployment, aggregator: Aggregator) -> None:
 
 
 def evaluate_and_fetch(deployment: Deployment, aggregator: Aggregator) -> None:
-    """The evaluator's results move the served model's thresholds. South then personalises and fetches it."""
+    """The evaluator validates the served model. South then personalises and fetches it."""
     served = newest_served(aggregator.versions().values())
-    release = aggregator.store.release(served.name)
-    members_thresholds = thresholds_of(release)
-    write_json(deployment.folder / "members-thresholds.json", members_thresholds)
+    write_json(deployment.folder / "members-thresholds.json", thresholds_of(aggregator.store.release(served.name)))
     connect(deployment, aggregator, EVALUATOR)
     assert (deployment.folder / EVALUATOR / "state/evaluation.html").is_file()
-    until(lambda: thresholds_of(release) != members_thresholds, "other thresholds", process=aggregator.process)
+    aggregator.wait_for_evaluation(served.name, *served.status.evaluation.hospitals, EVALUATOR)
     connect(deployment, aggregator, "south", *PERSONALISING_AGENT)
     connect(deployment, aggregator, "south", "release", "fetch", "--output", "release")
     assert aggregator.process.terminate() == 0, aggregator.process.output

@@ -16,7 +16,16 @@ from aggregator.control.job_runner import JobFailure
 from aggregator.resources.common import utc_now
 from aggregator.resources.version import ModelVersion
 from aggregator.store.files import Store
-from datavector.release import DESCRIPTION_FILE, LABELS_FILE, MODEL_FILE, PROBES_FILE, TRITON_CONFIG_FILE
+from datavector.release import (
+    CARD_FILE,
+    CARD_ITEMS_FILE,
+    DESCRIPTION_FILE,
+    LABELS_FILE,
+    MODEL_FILE,
+    PROBES_FILE,
+    REPORT_FILE,
+    TRITON_CONFIG_FILE,
+)
 from datavector.release.checksums import write_checksums
 from datavector.release.formats import RELEASE_FORMAT
 from datavector.release.pooled_results import evaluate_reference_set
@@ -58,7 +67,7 @@ def release_steps(store: Store, name: str, model: bytes, outliers: Mapping[str, 
         shutil.rmtree(partial, ignore_errors=True)
         (partial / MODEL_FILE).parent.mkdir(parents=True)
         (partial / MODEL_FILE).write_bytes(model)
-        for file_name in (PROBES_FILE, LABELS_FILE, TRITON_CONFIG_FILE):
+        for file_name in (PROBES_FILE, LABELS_FILE, TRITON_CONFIG_FILE, CARD_FILE, CARD_ITEMS_FILE, REPORT_FILE):
             (partial / file_name).write_text(file_name)
         write_json(partial / DESCRIPTION_FILE, {**description, "evaluation": evaluation})
         write_checksums(partial)
