@@ -7,9 +7,9 @@ Tests: tests/aggregator/embedded/test_reconciler.py, tests/aggregator/control/pl
 
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Set
+from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
-from pathlib import Path
 from typing import Any
 
 from aggregator.control.job_runner import JobRunner
@@ -29,7 +29,8 @@ from aggregator.store.restore_hold import RestoreHold
 from aggregator.store.result_withdrawals import ResultWithdrawals
 from aggregator.store.updates import read_agents
 from datavector.artifacts.base_model import BaseModelFolder
-from datavector.release.lineage import left_out_results, released_thresholds
+from datavector.errors import ReleaseError
+from datavector.release.lineage import left_out_results, read_description, released_thresholds, reported_hospitals
 from datavector.utils.paths import is_file
 
 REPLAY_GRACE = timedelta(minutes=3)  # an idle agent polls once a minute, and retries after another minute
@@ -194,7 +195,7 @@ def _read_policy_state(policy: MergePolicy, snapshot: Snapshot, store: Store) ->
             version.name
             for version in state.ready
             if version.name in contradictions
-            and _has_outdated_results(store.release(version.name), contradictions[version.name], hold.left_out(version))
+            and _has_outdated_results(store, version.name, contradictions[version.name], hold.left_out(version))
         ),
         versions_with_thresholds=frozenset(name for name, by_class in thresholds.items() if by_class),
         evaluation_results=evaluation_results,
@@ -206,7 +207,14 @@ def _read_policy_state(policy: MergePolicy, snapshot: Snapshot, store: Store) ->
     )
 
 
-def _has_outdated_results(release: Path, contradictions: Mapping[str, tuple[int, ...]], unconfirmed: Set[str]) -> bool:
+def _has_outdated_results(
+    store: Store, version: str, contradictions: Mapping[str, tuple[int, ...]], unconfirmed: Set[str]
+) -> bool:
+    """Compare a release with the stored results. Its status can list more, if that has outlasted a restore."""
+    release = store.release(version)
+    if store.evaluators(version) - unconfirmed - reported_hospitals(release):
+        with suppress(ReleaseError, OSError):  # a damaged release must not block its successor
+            return bool(read_description(release))
     reportable = {hospital: classes for hospital, classes in contradictions.items() if hospital not in unconfirmed}
     return left_out_results(release) != reportable
 

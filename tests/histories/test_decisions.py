@@ -33,3 +33,19 @@ def test_late_contributor_external_hospital_pin_and_restore_move_no_threshold(ne
     decisions.restore(loses_resources=True)
     assert reported() == "abc"
     assert (consortium.served.name, decisions.given[name]) == (name, fixed)
+
+
+def test_results_that_a_restore_has_lost_return_although_the_status_still_lists_them(new_consortium):
+    consortium = new_consortium(generations={"most": 0}, expectedMembers=[*"ab"])
+    consortium.start("a")
+    consortium.run(2 * HOUR)
+    consortium.stop("a")
+    consortium.start("b")
+    consortium.run(2 * HOUR)
+    consortium.back_up()
+    consortium.start("a")
+    consortium.finish_updates()
+    consortium.restore(loses_resources=False)
+    assert reported_hospitals(consortium.store.release(consortium.policy.status.update.version)) == {"b"}
+    consortium.run(3 * HOUR)
+    assert reported_hospitals(consortium.store.release(consortium.served.name)) == {*"ab"}
