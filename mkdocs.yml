@@ -37,6 +37,7 @@ nav:
   - Overview: index.md
   - Get started:
       - run-a-study.md
+      - report-a-study.md
       - try-the-demo.md
       - installation.md
       - simulate-your-images.md
