@@ -150,7 +150,8 @@ def _plan_result_deletions(snapshot: Snapshot, now: datetime) -> Iterator[tuple[
     for version in snapshot.versions:
         if hospitals := snapshot.withdrawn_results.get(version.name):
             gate = gates.get(version.spec.policy_ref)
-            yield f"the results of {version.name}", plan_result_deletion(version, hospitals, gate, now)
+            state = snapshot.policy_states.get(version.spec.policy_ref)
+            yield f"the results of {version.name}", plan_result_deletion(version, hospitals, gate, state, now)
         elif version.status.phase is Phase.READY and snapshot.hold.to_leave_out(version):
             yield f"the results of {version.name}", RecordEvaluations(version.name)
 

@@ -10,7 +10,7 @@ from functools import cached_property
 from typing import Any
 
 from aggregator.control.job_runner import JobFailure
-from aggregator.control.planning.release_gate import ResultsByHospital
+from aggregator.control.planning.release_gate import ResultsByHospital, gate_failure_reason
 from aggregator.control.planning.vector_index import VectorIndex, by_hospital
 from aggregator.resources.common import UNIX_EPOCH
 from aggregator.resources.policy import MergePolicy, MethodChoice
@@ -188,6 +188,14 @@ class PolicyState:
         """Whether `minHospitals` of a version's contributors have evaluated it."""
         evaluators = self.evaluators.get(version.name, frozenset())
         return len(evaluators.intersection(version.hospitals)) >= self.policy.spec.trigger.min_hospitals
+
+    def gate_failure(self, version: ModelVersion) -> str:
+        """Return why a version fails the criteria of the policy's gate; "" if it meets them, or there is no gate."""
+        gate = self.policy.spec.gate
+        if gate is None:
+            return ""
+        compared = self.served if self.served and self.served.status.is_last else None  # hospitals evaluate no others
+        return gate_failure_reason(version, compared, gate, self.bases, self.evaluation_results, self.thresholds)
 
     # --- Hospitals
 

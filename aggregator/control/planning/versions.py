@@ -16,7 +16,6 @@ from aggregator.control.planning.pins import plan_pin
 from aggregator.control.planning.policy_state import PolicyState
 from aggregator.control.planning.release_gate import (
     gate_caveat,
-    gate_failure_reason,
     missing_thresholds_reason,
     unfinished_move_reason,
 )
@@ -280,11 +279,8 @@ def _hold_reason(version: ModelVersion, state: PolicyState) -> str:
     finished = state.finished_model
     if finished and not version.status.is_last:
         return "it is not the last model of its update"
-    if gate:
-        compared = served if served and served.status.is_last else None  # hospitals evaluate no others
-        failure = gate_failure_reason(version, compared, gate, state.bases, state.evaluation_results, state.thresholds)
-        if reason := approval_reason(version) or failure:
-            return reason
+    if gate and (reason := approval_reason(version) or state.gate_failure(version)):
+        return reason
     if served and (awaited := state.hold.awaited(version) - state.hold.awaited(served)):
         return f"since the restore, the withdrawals of {', '.join(sorted(awaited))} have not arrived"
     return (

@@ -1,6 +1,6 @@
 """Deletes a hospital's evaluation results from model versions, after the hospital has withdrawn those results.
 
-Withdrawing results does not by itself revoke a model, because its weights do not depend on them.
+That only changes a version's report. An erasure that lists a contributor's results revokes the version instead.
 
 Tests: tests/aggregator/control/planning/test_release_gate.py.
 """
@@ -9,6 +9,7 @@ from collections.abc import Set
 from datetime import datetime
 
 from aggregator.control.planning.actions import Action, RecordEvaluations, SaveStatus
+from aggregator.control.planning.policy_state import PolicyState
 from aggregator.resources.policy import ReleaseGate
 from aggregator.resources.version import RESULTS_WITHDRAWN, Evaluation, ModelVersion, Phase
 
@@ -16,7 +17,9 @@ from aggregator.resources.version import RESULTS_WITHDRAWN, Evaluation, ModelVer
 NEEDS_APPROVAL = "NeedsApproval"
 
 
-def plan_result_deletion(version: ModelVersion, hospitals: Set[str], gate: ReleaseGate | None, now: datetime) -> Action:
+def plan_result_deletion(
+    version: ModelVersion, hospitals: Set[str], gate: ReleaseGate | None, state: PolicyState | None, now: datetime
+) -> Action:
     """Return the next action towards deleting these hospitals' evaluation results from a model version.
 
     If the version is Ready, the deletion takes two actions, one per call. The first sets its condition
@@ -24,6 +27,7 @@ def plan_result_deletion(version: ModelVersion, hospitals: Set[str], gate: Relea
 
     Args:
         gate: The policy's quality criteria for serving a version, or None if it has none.
+        state: That of the policy, which still has these results; None if it cannot be read.
     """
     evaluation = version.status.evaluation or Evaluation()
     # If the version is not Ready, only its status needs to change. Clients cannot download such a version, and the
@@ -38,7 +42,9 @@ def plan_result_deletion(version: ModelVersion, hospitals: Set[str], gate: Relea
     evaluators = {*evaluation.hospitals, *hospitals}  # after a restore, the gate also reads what the status leaves out
     is_held_on_results = gate and len(evaluators) >= gate.min_hospitals and not version.is_served
     if is_held_on_results and not approval_reason(version):
-        return _mark(version, NEEDS_APPROVAL, now)
+        as_finished = version.with_status(is_interim=False)  # waiting for the end of its update is no failure
+        if state is None or state.gate_failure(as_finished):
+            return _mark(version, NEEDS_APPROVAL, now)
     is_marked = bool(version.condition(RESULTS_WITHDRAWN).reason)
     return RecordEvaluations(version.name) if is_marked else _mark(version, "Erased", now)
 

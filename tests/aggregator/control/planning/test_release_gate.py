@@ -331,9 +331,15 @@ def test_first_model_passes_at_its_thresholds_only_once_they_are_fixed(measure, 
     assert bool(gate_failure_reason(interim, None, gate, bases, by_version, {interim.name: THRESHOLDS})) != passes
 
 
-@pytest.mark.parametrize(("index", "needs_approval"), [(0, False), (1, True)], ids=["served", "held"])
-def test_withdrawal_of_a_held_versions_results_does_not_open_the_gate(index, needs_approval):
+@pytest.mark.parametrize(
+    ("index", "missed", "needs_approval"),
+    [(0, 20, False), (1, 20, True), (1, 0, False)],
+    ids=["served", "fails the criteria", "only waits for the end of its update"],
+)
+def test_withdrawal_of_a_held_versions_results_does_not_open_the_gate(index, missed, needs_approval):
     merge_policy = gated(demands=[SENSITIVITY])
-    evaluated = state_with_candidate(merge_policy).versions[index].with_status(evaluation=evaluation(a=True, b=False))
-    action = plan_result_deletion(evaluated, {"a"}, merge_policy.spec.gate, at(700))
+    by_hospital = {"a": results(missed), "b": results(0)}
+    state = state_with_candidate(merge_policy, {"old": by_hospital, "new": by_hospital})
+    evaluated = state.versions[index].with_status(evaluation=evaluation(a=True, b=False), is_interim=bool(index))
+    action = plan_result_deletion(evaluated, {"a"}, merge_policy.spec.gate, state, at(700))
     assert bool(approval_reason(action.resource)) == needs_approval
