@@ -176,7 +176,8 @@ def _describe_failures(state: PolicyState) -> str:
 def _describe_erasures(state: PolicyState, now: datetime) -> Iterator[str]:
     for erasure in state.erasures:
         if state.served and erasure.is_in(state.served):
-            wait = "a model without its old uploads to be served"
+            unpinning = f"the pin of {state.served.name} to end, and " if state.served.pin_source else ""
+            wait = f"{unpinning}a model without its old uploads to be served"
         elif followers := awaited_followers(erasure, state, now).hospitals:
             wait = f"{format_list(sorted(followers), MAX_NAMES_IN_MESSAGE)} to move on to the new model"
         else:

@@ -8,9 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from aggregator.embedded.registry import SqliteRegistry, approve, retry
+from aggregator.embedded.registry import SqliteRegistry, approve, pin, retry
 from aggregator.resources.policy import PolicyStatus
 from aggregator.resources.version import Phase
+from aggregator.store.scheduled_withdrawals import ScheduledWithdrawal
 from datavector.errors import ApiConflict, DiskFull, NotFound, TryAgain, UsageError
 from tests.aggregator.samples import at, evaluation, policy, vector, version
 
@@ -75,6 +76,16 @@ def test_approval_keeps_an_evaluation_that_is_recorded_meanwhile(registry, path,
     (stored,) = registry.versions()
     assert stored.is_served
     assert stored.status.evaluation == evaluation(north=False)
+
+
+def test_pin_names_the_deadline_of_an_erasure_that_revokes_the_version(registry, path):
+    ready = registry.add(version(policy(), NORTH, SOUTH, phase=Phase.READY, is_last=True))
+    deadline = f"{at(86_400):%Y-%m-%d}"
+    assert deadline not in pin(path.parent, ready.name)
+    listed = frozenset({(NORTH.spec.base_model_ref, NORTH.spec.artifact.digest)})
+    erasure = ScheduledWithdrawal(hospital="north", name="a", requested_at=at(0), deadline=at(86_400), vectors=listed)
+    erasure.save(path.parent)
+    assert deadline in pin(path.parent, ready.name)
 
 
 def test_retry_refuses_a_version_that_has_not_failed(registry, path):

@@ -121,6 +121,7 @@ def test_status_names_the_version_that_clients_get_once_an_erasure_ends_the_pin(
     planner, first, second = pinned_back()
     planner.erase("a")
     assert pin_status(planner) == ("UntilErasure", first)
+    assert first in planner.state.policy.condition("ErasuresDone").message
     assert second not in planner.state.policy.condition(PINNED).message, "the erasure revokes it too"
     replacement = update(planner)
     assert replacement in planner.state.policy.condition(PINNED).message
