@@ -487,7 +487,7 @@ def _already_withdrawn_error(name: str, withdrawn_at: datetime | None) -> Alread
         message += f" at {withdrawn_at:%Y-%m-%d %H:%M}Z"
     return AlreadyWithdrawn(
         message,
-        remedy="a withdrawal is permanent: to take part again, run `datavector rejoin`, then train with another seed",
+        remedy="a withdrawal is permanent: set a training.seed that you have not used, and start the agent again",
     )
 
 

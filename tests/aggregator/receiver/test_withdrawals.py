@@ -214,6 +214,15 @@ def test_rejoin_during_an_outage_lifts_only_the_withdrawals_in_the_ledger(south,
     assert not south.is_barred(small_base)
 
 
+def test_withdrawn_vector_is_answered_with_the_setting_and_no_further_rejoin(south, small_base):
+    south.upload(small_base)
+    south.withdraw()
+    south.rejoin()
+    with connect(south.settings, patience_seconds=0) as client, pytest.raises(AlreadyWithdrawn) as refusal:
+        client.begin_upload(south.last_vector)
+    assert ("training.seed" in refusal.value.remedy, "rejoin" in refusal.value.remedy) == (True, False)
+
+
 def test_rejoin_mends_a_damaged_ledger(south, small_base):
     south.withdraw()
     south.state.ledger.path.write_text("damaged")
