@@ -111,7 +111,8 @@ def _open_tasks(policy: MergePolicy) -> dict[str, str]:
     update, request = policy.status.update, policy.status.training
     tasks: dict[str, str] = {}
     if request:
-        tasks |= dict.fromkeys(request.candidates, f"{request.top_ups} of these must train again")
+        share = f"{request.top_ups} of these " if request.top_ups < len(request.candidates) else ""
+        tasks |= dict.fromkeys(request.candidates, f"{share}must train again")
     if update and update.is_running:
         tasks |= dict.fromkeys(update.awaited_hospitals or (), f"not {WORK[update.step]} yet in this update")
     return tasks

@@ -68,7 +68,8 @@ def _describe_step(state: PolicyState, update: UpdateStatus, now: datetime) -> s
     if not deadline and update.step is StepName.RETRAINING:
         deadline = f"{retraining_limit(state, update, now):{TIME_FORMAT}}"
     if request and request.candidates and not (awaited and deadline):
-        return _naming(f"{start}; waiting for a cohort: {request.top_ups} of {{}} must train again", request.candidates)
+        share = f"{request.top_ups} of " if request.top_ups < len(request.candidates) else ""
+        return _naming(f"{start}; waiting for a cohort: {share}{{}} must train again", request.candidates)
     if awaited:
         return _naming(f"{start}; waiting for {{}}" + (f" until {deadline}" if deadline else ""), awaited)
     if request and (willing := request.hospitals.keys() - (update.declined or {})):

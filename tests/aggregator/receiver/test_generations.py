@@ -421,9 +421,9 @@ def test_withdrawal_from_cohort_of_three_blocks_release_until_others_send_new_ve
     models = [newest_model(federation)]
     federation.clients["west"].withdraw()
     federation.receiver.reconcile()
-    with pytest.raises(NotReady, match="waiting for a cohort: 2 of north, south must train again"):
+    with pytest.raises(NotReady, match="waiting for a cohort: north, south must train again"):
         federation.clients["north"].describe_release()
-    assert "waiting for a cohort: 1 of south must train again" in federation.poll_and_train("north")
+    assert "waiting for a cohort: south must train again" in federation.poll_and_train("north")
     assert "Retraining" in federation.poll_and_train("south")
     assert federation.receiver.release().hospitals == ("north", "south")
     assert reconstruction_cosine(federation, [*models, newest_model(federation)], "west") < 0.85

@@ -645,7 +645,7 @@ def test_page_names_who_must_act_during_an_update_and_after_a_withdrawal(chromiu
         planner.withdraw("a")
         planner.have_nothing_new("bc")
         assert awaited() == ["a", "b, c"]
-        assert "2 of b, c must train again" in chromium.evaluate("document.body.innerText")
+        assert "cohort: b, c must train again" in chromium.evaluate("document.body.innerText")
         planner.top_up("b")
         planner.top_up("c")
         planner.finish("bc")
