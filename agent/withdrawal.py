@@ -74,8 +74,10 @@ def withdraw(
         raise _other_name_error(state, agent.client.hospital, unlisted)
     follow_account(state, agent.client.hospital, reply.account)
     print_line(f"withdrawn: {_describe_uploads(reply) or 'nothing was there'}")
-    print_line(f"revoked: {', '.join(reply.revoked_versions) or 'no model contained it'}")
-    if reply.revoked_versions:
+    revoked = newly_revoked(reply)
+    none = "the models that contained it were revoked before" if reply.already_revoked else "no model contained it"
+    print_line(f"revoked: {', '.join(revoked) or none}")
+    if revoked:
         print_line("hospitals that have fetched one of these models are told at their next contact to stop using it")
     print_line(f"{nothing_leaves}; to take part again, run `datavector rejoin`")
     files = own_model_files(state)
@@ -156,9 +158,13 @@ def _describe_consequences(settings: AgentSettings, base_digest: str) -> str:
     except DataVectorError as error:
         return f"what this revokes is not known now: {error.message}"
     vectors = _describe_uploads(reply) or "nothing is there"
-    versions = ", ".join(reply.revoked_versions) or "no model"
-    costs = [*describe_lost_models(reply), COST_TO_OTHERS] if reply.revoked_versions else []
+    versions = ", ".join(newly_revoked(reply)) or "no model"
+    costs = [*describe_lost_models(reply), COST_TO_OTHERS] if newly_revoked(reply) else []
     return "\n".join([f"this permanently withdraws: {vectors}", f"and revokes: {versions}", *costs])
+
+
+def newly_revoked(reply: WithdrawReply) -> list[str]:
+    return [version for version in reply.revoked_versions if version not in reply.already_revoked]
 
 
 def describe_lost_models(preview: WithdrawReply) -> Iterator[str]:

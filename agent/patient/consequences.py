@@ -8,7 +8,7 @@ from agent.identity import Identity
 from agent.patient.plan import Plan
 from agent.runtime import connect
 from agent.settings import AgentSettings
-from agent.withdrawal import describe_lost_models
+from agent.withdrawal import describe_lost_models, newly_revoked
 from datavector.artifacts.vector import vector_name
 from datavector.errors import DataVectorError
 from datavector.utils.console import format_count
@@ -63,7 +63,7 @@ def _describe_withdrawal(settings: AgentSettings, plan: Plan) -> Iterator[str]:
     if preview is None:
         yield NO_PREVIEW
     else:
-        yield f"That revokes: {', '.join(preview.revoked_versions) or 'no model'}"
+        yield f"That revokes: {', '.join(newly_revoked(preview)) or 'no model'}"
         if is_immediate:
             yield from describe_lost_models(preview)
     base = plan.lookup.listing.base

@@ -227,12 +227,15 @@ class Receiver:
 
     def _unlink_revoked(self) -> None:
         """Stop the servers that mount the store from answering with a revoked version: the operator may be down."""
-        revoked = {version.name for version in self.resources.versions() if version.status.phase is Phase.REVOKED}
+        revoked = self._revoked_names()
         for link in glob(self.store.root / "releases", "*") if revoked else ():
             if link.is_symlink() and (version := link.readlink().name) in revoked:
                 link.unlink()
                 logger.warning("%s is revoked, so policy %s no longer serves it", version, link.name)
                 self._wake()
+
+    def _revoked_names(self) -> set[str]:
+        return {version.name for version in self.resources.versions() if version.status.phase is Phase.REVOKED}
 
     def _record_call(self, peer: CertificateReport) -> None:
         hospital = peer.identity.name
@@ -478,9 +481,11 @@ class Receiver:
                     "the withdrawal contains an invalid digest", remedy="use a matching version of the agent"
                 )
         records = _parse_records(request)
+        revoked_before = self._revoked_names()
         vectors, versions = self._uploads.withdraw(call.hospital, request)
         results = self._evaluations.withdraw(call.hospital, request)
         reply = WithdrawReply(vectors=vectors, revoked_versions=versions, results=results)
+        reply.already_revoked.extend(name for name in versions if name in revoked_before)
         if request.preview:
             reply.revoked_versions.extend(self._accounts.revoked_with(call.hospital, {*request.results} - {*versions}))
             reply.lost_models.extend(self._lost_models(call.hospital, reply.revoked_versions))

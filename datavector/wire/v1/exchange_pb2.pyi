@@ -299,7 +299,7 @@ class SentVector(_message.Message):
     def __init__(self, base_digest: _Optional[str] = ..., sha256: _Optional[str] = ...) -> None: ...
 
 class WithdrawReply(_message.Message):
-    __slots__ = ("vectors", "revoked_versions", "results", "lost_models", "outlook", "account", "withdrawn")
+    __slots__ = ("vectors", "revoked_versions", "results", "lost_models", "outlook", "account", "withdrawn", "already_revoked")
     VECTORS_FIELD_NUMBER: _ClassVar[int]
     REVOKED_VERSIONS_FIELD_NUMBER: _ClassVar[int]
     RESULTS_FIELD_NUMBER: _ClassVar[int]
@@ -307,6 +307,7 @@ class WithdrawReply(_message.Message):
     OUTLOOK_FIELD_NUMBER: _ClassVar[int]
     ACCOUNT_FIELD_NUMBER: _ClassVar[int]
     WITHDRAWN_FIELD_NUMBER: _ClassVar[int]
+    ALREADY_REVOKED_FIELD_NUMBER: _ClassVar[int]
     vectors: _containers.RepeatedScalarFieldContainer[str]
     revoked_versions: _containers.RepeatedScalarFieldContainer[str]
     results: _containers.RepeatedScalarFieldContainer[str]
@@ -314,7 +315,8 @@ class WithdrawReply(_message.Message):
     outlook: Outlook
     account: Account
     withdrawn: _containers.RepeatedCompositeFieldContainer[SentVector]
-    def __init__(self, vectors: _Optional[_Iterable[str]] = ..., revoked_versions: _Optional[_Iterable[str]] = ..., results: _Optional[_Iterable[str]] = ..., lost_models: _Optional[_Iterable[_Union[LostModel, _Mapping]]] = ..., outlook: _Optional[_Union[Outlook, _Mapping]] = ..., account: _Optional[_Union[Account, _Mapping]] = ..., withdrawn: _Optional[_Iterable[_Union[SentVector, _Mapping]]] = ...) -> None: ...
+    already_revoked: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, vectors: _Optional[_Iterable[str]] = ..., revoked_versions: _Optional[_Iterable[str]] = ..., results: _Optional[_Iterable[str]] = ..., lost_models: _Optional[_Iterable[_Union[LostModel, _Mapping]]] = ..., outlook: _Optional[_Union[Outlook, _Mapping]] = ..., account: _Optional[_Union[Account, _Mapping]] = ..., withdrawn: _Optional[_Iterable[_Union[SentVector, _Mapping]]] = ..., already_revoked: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Outlook(_message.Message):
     __slots__ = ("obstacles",)

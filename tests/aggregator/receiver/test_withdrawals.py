@@ -261,6 +261,15 @@ def test_revoked_version_is_unlinked_without_the_reconciler(south, receiver, aut
     assert not link.is_symlink()
 
 
+def test_withdraw_names_no_version_that_is_revoked_already(south, receiver, authority, tmp_path, small_base, capsys):
+    west = Hospital(receiver, authority, tmp_path, "west")
+    assert (south.upload(small_base), west.upload(small_base)) == (True, True)
+    version = receiver.release().name
+    for hospital, mentions in ((west, 2), (south, 0)):
+        withdraw(hospital.settings, base_digest="", reason="", confirm=lambda consequences: not print(consequences))
+        assert capsys.readouterr().out.count(version) == mentions
+
+
 def test_withdrawal_without_a_name_stands_too(south, small_base):
     south.call("Withdraw")
     assert not south.upload(small_base)
