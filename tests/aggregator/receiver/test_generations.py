@@ -350,7 +350,7 @@ def test_differencing_recovers_lone_joiners_vector_only_without_cohorts(start, t
     federation.answer("north", "south")
     models.append(newest_model(federation))
     waiting_for = federation.clients["west"].describe().policies[0].waiting_for
-    assert ("waiting for a cohort: 1 top-up" in waiting_for) is (together == 2)
+    assert ("waiting for a cohort: 1 of north, south" in waiting_for) is (together == 2)
     federation.poll_and_train("north")
     assert federation.receiver.release().hospitals == HOSPITALS, "a second hospital has completed the cohort"
     assert lower < reconstruction_cosine(federation, [*models, newest_model(federation)], "west") < upper
