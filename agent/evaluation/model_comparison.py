@@ -205,8 +205,8 @@ class Comparison:
         if self.is_ood is not None:
             for label, (refused, _), patients in self._count_abstentions(self._samples):
                 figures += proportion(RELEASE, "abstention_rate", refused, patients, label)
-        for label, name, _, found, alarms in self.threshold_results():
-            figures += proportion(RELEASE, SENSITIVITY, found.flagged, found.patients, label, name)
+        for label, name, _, detected, alarms in self.threshold_results():
+            figures += proportion(RELEASE, SENSITIVITY, detected.flagged, detected.patients, label, name)
             figures += proportion(RELEASE, "false_positive_rate", alarms.flagged, alarms.patients, label, name)
         return Table(figures)
 
@@ -362,10 +362,10 @@ class Comparison:
         results = []
         for label, _, scores in self._patient_scores(self._accepted):
             refused, _ = self.table.counts(RELEASE, "abstention_rate", label=label)
-            found, positives = self.table.counts(RELEASE, SENSITIVITY, label=label)
+            detected, positives = self.table.counts(RELEASE, SENSITIVITY, label=label)
             cleared, negatives = self.table.counts(RELEASE, SPECIFICITY, label=label)
             results.append(
-                ClassResult(label, positives + refused, refused, negatives, found, negatives - cleared, scores.sum())
+                ClassResult(label, positives + refused, refused, negatives, detected, negatives - cleared, scores.sum())
             )
         return results
 
@@ -554,7 +554,12 @@ class Comparison:
         error_count = len(self._errors()[0])
         template = Path(__file__).with_name("comparison.html")
         page = render(
-            template, comparison=self, error_count=error_count, format_rate=format_rate, release=RELEASE, own=OWN_MODEL
+            template,
+            comparison=self,
+            error_count=error_count,
+            format_rate=format_rate,
+            release=RELEASE,
+            own_model=OWN_MODEL,
         )
         with atomic_write(path, mode=0o600) as file:
             file.write(page.encode(errors="backslashreplace"))

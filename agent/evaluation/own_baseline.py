@@ -33,13 +33,13 @@ class ReportedSamples(Samples):
 
 
 def compare_with_own_model(
-    evaluation: PatientEvaluation, samples: ReportedSamples, release: FloatArray, own: FloatArray
+    evaluation: PatientEvaluation, samples: ReportedSamples, release: FloatArray, own_logits: FloatArray
 ) -> Baseline | None:
     """Compare the two models' logits on the samples of `evaluation`; None if that must not leave the hospital."""
     histograms = evaluation.counts.scores
-    if histograms is None or not evaluation.allows_baseline or not np.isfinite(own).all():
+    if histograms is None or not evaluation.allows_baseline or not np.isfinite(own_logits).all():
         return None
-    release_auroc, own_auroc = _mean_auroc(samples, release), _mean_auroc(samples, own)
+    release_auroc, own_auroc = _mean_auroc(samples, release), _mean_auroc(samples, own_logits)
     reported_classes = count_auroc_classes(histograms[samples.classes.output_slice])
     if not own_auroc.is_defined or own_auroc.classes != reported_classes:
         return None

@@ -50,8 +50,8 @@ def _flow(release: ReleaseInfo) -> Rows:
 
 def _baseline(release: ReleaseInfo, results: ReleaseResults) -> Rows:
     yield "hospital", "role", "unit", "evaluated", "own_auroc", *_columns("merged_auroc", "difference")
-    for name, patients, own, merged, difference in baselines(release, results):
-        figures = Percentages.of(own).value, *Percentages.of(merged), *map(int, Percentages.of(difference))
+    for name, patients, own_auroc, merged, difference in baselines(release, results):
+        figures = Percentages.of(own_auroc).value, *Percentages.of(merged), *map(int, Percentages.of(difference))
         yield *_identify(release, name), person_noun(release, name), patients, *figures
 
 

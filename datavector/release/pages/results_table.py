@@ -20,7 +20,7 @@ from datavector.release.pages.prediction_outcomes import outcomes
 from datavector.release.schema import HospitalClassResults, Metrics, ReleaseInfo, SubgroupResults
 
 MERGED = "merged"
-OWN = "own"
+OWN_MODEL = "own"
 
 
 class Percentages(NamedTuple):
@@ -73,11 +73,11 @@ class ReleaseResults(Results):
 
 
 class BaselineRow(NamedTuple):
-    """A hospital's own model against the merged one. `difference` is the merged model's AUROC minus `own`."""
+    """A hospital's own model against the merged one. `difference` is the merged model's AUROC minus `own_auroc`."""
 
     hospital: str
     patients: int
-    own: Figure
+    own_auroc: Figure
     merged: Figure
     difference: Figure
 
@@ -85,12 +85,12 @@ class BaselineRow(NamedTuple):
 def baselines(release: ReleaseInfo, results: ReleaseResults) -> list[BaselineRow]:
     """Return the comparison of each hospital that has sent one."""
     return [
-        BaselineRow(name, flow["counted"], own, merged, difference)
+        BaselineRow(name, flow["counted"], own_auroc, merged, difference)
         for name, metrics in release["evaluation"].get("hospitals", {}).items()
         if (flow := metrics.get("patients"))
-        and (own := results.get(OWN, AUROC, hospital=name))
+        and (own_auroc := results.get(OWN_MODEL, AUROC, hospital=name))
         and (merged := results.find(AUROC, hospital=name))
-        and (difference := results.find(AUROC, hospital=name, minus=OWN))
+        and (difference := results.find(AUROC, hospital=name, minus=OWN_MODEL))
     ]
 
 
@@ -118,9 +118,9 @@ def _figures(release: ReleaseInfo) -> Iterator[Figure]:
         yield from _dataset_figures(metrics, "" if name == ALL_HOSPITALS else name)
     for name, at_hospital in release["evaluation"].get("hospitals", {}).items():
         if baseline := at_hospital.get("baseline"):
-            yield Figure(OWN, AUROC, baseline["auroc"] / 100, math.nan, math.nan, hospital=name)
+            yield Figure(OWN_MODEL, AUROC, baseline["auroc"] / 100, math.nan, math.nan, hospital=name)
             difference = [baseline[key] / 100 for key in ("difference", "low", "high")]
-            yield _figure(AUROC, difference, minus=OWN, hospital=name)
+            yield _figure(AUROC, difference, minus=OWN_MODEL, hospital=name)
     for label, true_positives, false_negatives, _, false_positives, negatives in outcomes(release):
         yield from proportion(MERGED, SENSITIVITY, true_positives, true_positives + false_negatives, label)
         yield from proportion(MERGED, SPECIFICITY, negatives - false_positives, negatives, label)

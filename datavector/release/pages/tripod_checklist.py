@@ -262,7 +262,7 @@ def _by_class(release: ReleaseInfo, figures: ReleaseResults) -> str:
 
 def _against_own_models(rows: Sequence[BaselineRow]) -> str:
     entries = [
-        f"{row.hospital}: {Percentages.of(row.own).value} %, {Percentages.of(row.difference).as_difference}"
+        f"{row.hospital}: {Percentages.of(row.own_auroc).value} %, {Percentages.of(row.difference).as_difference}"
         for row in rows
     ]
     return f"The own model's mean AUROC, and the merged model's gain. {format_list(entries, MAX_LISTED)}"

@@ -1,4 +1,7 @@
-"""Whether joining helps, in plain sentences."""
+"""Whether joining helps, in plain sentences.
+
+Tests: tests/datavector_trials/simulation/report/test_comparisons.py.
+"""
 
 from collections.abc import Iterator, Mapping
 from dataclasses import replace

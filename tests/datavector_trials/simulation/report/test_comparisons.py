@@ -144,12 +144,12 @@ def test_simulation_and_agents_give_the_same_figures_and_call_the_same_differenc
     truth = np.eye(classes.softmax_size)[labels].reshape(360, -1)
     test = Samples(classes, labels, [f"p{index // 2}" for index in range(360)], np.repeat([*own_skills], 120).tolist())
     merged = truth + random.normal(size=truth.shape)
-    own = {name: skill * truth + random.normal(size=truth.shape) for name, skill in own_skills.items()}
-    models = [ModelLogits(f"{name} alone", RowKind.ALONE, logits, name) for name, logits in own.items()]
+    own_logits = {name: skill * truth + random.normal(size=truth.shape) for name, skill in own_skills.items()}
+    models = [ModelLogits(f"{name} alone", RowKind.ALONE, logits, name) for name, logits in own_logits.items()]
     result = compare([*models, ModelLogits("merged", RowKind.MERGED, merged)], test)
 
     outcomes = []
-    for name, logits in own.items():
+    for name, logits in own_logits.items():
         everywhere = HeldOut(classes, labels, test.patients, merged, logits, np.ones(len(classes), bool))
         held_out = everywhere.subset(test.is_at(name))
         agent = Overview.of(held_out, {RELEASE: Predictions(held_out.release_logits)})
