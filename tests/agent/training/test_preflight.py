@@ -9,6 +9,8 @@ import pytest
 from google.protobuf.json_format import MessageToDict
 from PIL import Image
 
+from agent.catalogue.tables import Catalogue
+from agent.catalogue_file import write_catalogue
 from agent.participant.preparation import preview_images
 from agent.runtime import Agent
 from agent.settings import AgentSettings, Tls
@@ -198,6 +200,7 @@ def test_state_folder_from_before_test_splits_gets_no_test_split(base, tmp_path)
 def test_data_check_rejects_large_loss_of_images_since_last_vector(base, images, tmp_path, removed, error):
     settings = make_agent_settings(tmp_path / "state", images)
     settings.state.mkdir()
+    settings = settings.model_copy(update={"privacy": settings.privacy.model_copy(update={"min_class_size": 2})})
     (images / "bright").mkdir()
     for number in range(5):  # a third class, so that two are left
         (images / "bright" / f"{number}.png").touch()
@@ -216,6 +219,7 @@ def test_data_check_rejects_large_loss_of_images_since_last_vector(base, images,
     assert settings.data
     allowing_fewer = settings.model_copy(update={"data": settings.data.model_copy(update={"allow_fewer_images": True})})
     check_data(allowing_fewer, base)
+    write_catalogue(StateFolder(settings.state), Catalogue())
     StateFolder(settings.state).ledger.append(Entry("", "sending", "vector", 1, "a" * 64, "", base.digest))
     StateFolder(settings.state).ledger.decide("withdrawal")
     check_data(settings, base)
