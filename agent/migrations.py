@@ -526,7 +526,7 @@ def import_samples(state: StateFolder, catalogue: Catalogue, listings: Sequence[
     """Return the roster's samples. Those of 0.19 get the digests of their listings, or else fit no image."""
     roster = catalogue.roster
     is_due = catalogue.history.is_importing and roster.base and not roster.samples
-    content = is_due and _read(state, ROSTER_FILE, bytes)
+    content = _read(state, ROSTER_FILE, bytes) if is_due else None
     if not (content and _is_of_0_19(content)):
         return roster.samples
     stored = json.loads(content)

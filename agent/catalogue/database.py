@@ -78,7 +78,7 @@ def _read_table[Row](database: sqlite3.Connection, row_type: type[Row]) -> list[
     columns = ", ".join(f"[{name}]" if types[name] in SCALARS else f"json([{name}])" for name in types)
     rows = f"SELECT json_array({columns}) FROM {row_type.__name__} ORDER BY number"  # noqa: S608
     content = ",".join(row for (row,) in database.execute(rows))
-    return _adapter(row_type).validate_json(f"[{content}]")
+    return _adapter(row_type).validate_json(f"[{content}]")  # type: ignore[arg-type]
 
 
 @cache

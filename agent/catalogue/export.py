@@ -266,8 +266,8 @@ class Export:
                 others = [person for person in self.by_pixels.get(pixels, ()) if reached.isdisjoint(person.patients)]
                 if 0 < len(others) < MAX_EXPORTS and not self.has_one_colour(pixels):
                     people.update(others)
-            pending = {patient for holder in (*people, *map(aliases.__getitem__, ids)) for patient in holder.patients}
-            pending -= reached
+            pending = {patient for person in people for patient in person.patients}
+            pending = pending.union(*(aliases[id].patients for id in ids)) - reached
         return frozenset(reached)
 
     # --- For an erasure
@@ -284,7 +284,7 @@ class Export:
         patients = patients or {catalogue.add_patient()}
         for alias in known or [Alias(id, keys=tuple(sorted(keys))) for id in sorted(ids)]:
             catalogue.aliases[alias.id] = alias._replace(patients=alias.patients or tuple(sorted(patients)))
-            for link in (*patients, *alias.keys):
+            for link in tuple(patients) + alias.keys:
                 self._ids.setdefault(link, []).append(alias.id)
         own = {catalogue.images[number].pixels for number in self.numbers(patients)}
         for image in sorted(pixels - own):

@@ -16,7 +16,8 @@ def readmit_patient(settings: AgentSettings, patient: str, is_confirmed: Callabl
     """Lift what keeps an ID out, or else the exclusions that were made for it, if `is_confirmed` agrees."""
     lookup = PatientLookup(settings)
     exclusions, objections = _find_bars(lookup, patient)
-    people = lookup.export.listed(number for bar in (*exclusions, *objections) for number in bar.patients)
+    barred = [bar.patients for bar in exclusions] + [bar.patients for bar in objections]
+    people = lookup.export.listed(set[int]().union(*barred))
     images = sum(len(record.image_refs) for person in people for record in person.records)
     ids = ", ".join(sorted(person.name for person in people if person.name)) or "none"
     lines = [
