@@ -118,7 +118,7 @@ def test_migration_erases_only_heads_class_counts_and_spooled_work_wherever_it_i
 
 def describe(catalogue):
     """All that does not depend on the key, which is drawn anew for a folder without one."""
-    images = [image[1:] for image in catalogue.images]
+    images = sorted(image[2:] for image in catalogue.images)  # their order follows their digests
     samples = [(sample.patient, sample.split) for sample in catalogue.roster.samples]
     return catalogue.history[1:], images, samples, catalogue.roster.state, catalogue.works, catalogue.exclusions
 

@@ -197,10 +197,10 @@ def test_state_folder_from_before_test_splits_gets_no_test_split(base, tmp_path)
         ("dark/1.png", ""),
     ],
 )
-def test_data_check_rejects_large_loss_of_images_since_last_vector(base, images, tmp_path, removed, error):
+def test_data_check_rejects_large_loss_of_images_since_last_vector(base, images, tmp_path, monkeypatch, removed, error):
     settings = make_agent_settings(tmp_path / "state", images)
     settings.state.mkdir()
-    settings = settings.model_copy(update={"privacy": settings.privacy.model_copy(update={"min_class_size": 2})})
+    monkeypatch.setattr("agent.training.image_choice.without_untrained", lambda images, _: images)  # to count them all
     (images / "bright").mkdir()
     for number in range(5):  # a third class, so that two are left
         (images / "bright" / f"{number}.png").touch()
