@@ -21,6 +21,8 @@ from datavector.data import ImageDataset, ImageRecord, ImageRef
 from datavector.data.image_identity import MAX_EXPORTS, KnownFiles, has_one_colour
 from datavector.data.index.rows import Consent, IndexRow, Reason
 
+MIN_FOLLOWED_FRACTION = 0.2  # of the IDs, whose images must show a change before IDs that are known count as new
+
 
 @dataclass(eq=False, slots=True)
 class Person:
@@ -107,14 +109,20 @@ class Export:
         catalogue = self.catalogue
         anchors = [image for image in catalogue.images if image.id]
         owners = ((image.id, self.by_pixels.get(image.pixels, ())) for image in anchors)
-        pairs = [(old, people[0].id) for old, people in owners if len(people) == 1 and people[0].id]
-        followed = dict(pairs) | {old: new for old, new in pairs if old == new}
-        changed = {old: new for old, new in followed.items() if old != new}
-        have_most_changed = 2 * len(changed) > len(followed)
-        is_renewed = have_most_changed or not changed.keys().isdisjoint(changed.values())
+        pairs = [(old, people[0]) for old, people in owners if len(people) == 1 and people[0].id]
+        unchanged = {old: person.id for old, person in pairs if self._is_spelling(person, old)}
+        changed = {old: person.id for old, person in pairs if old not in unchanged}
+        followed = changed | unchanged
         ids = {person.id for person in self.people.values() if person.id and person.images}
-        are_all_unknown = anchors and ids and ids.isdisjoint(catalogue.aliases)
-        if (is_renewed or are_all_unknown) and catalogue.works:
+        seem_new = 2 * len(changed) > len(followed)
+        # After a recompression, a stray image may be all that is followed. It must not end IDs that are still in use.
+        is_stray = len(followed) < MIN_FOLLOWED_FRACTION * len(ids) and 2 * len(ids & catalogue.aliases.keys()) > len(
+            ids
+        )
+        have_most_changed = seem_new and not is_stray
+        is_renewed = have_most_changed or not changed.keys().isdisjoint(changed.values())
+        are_all_unknown = anchors and ids and not followed and ids.isdisjoint(catalogue.aliases)
+        if (is_renewed or seem_new or are_all_unknown) and catalogue.works:
             catalogue.add_gap(Gap.NEW_IDS)
         if not is_renewed:
             return
@@ -126,6 +134,11 @@ class Export:
             objection._replace(id=followed.get(objection.id)) if objection.id in ended else objection
             for objection in catalogue.objections
         ]
+
+    def _is_spelling(self, person: Person, id: str) -> bool:
+        """Whether a person has this ID, or another spelling of it."""
+        alias = self.catalogue.aliases.get(id)
+        return person.id == id or bool(alias and {*alias.keys}.intersection(self.keys_of(person)))
 
     def _find_patients(self) -> None:
         """Go by the aliases, then by the images that leave no doubt, and last by the others."""

@@ -88,3 +88,13 @@ def test_unchanged_export_changes_nothing(hospital):
     before = hospital.catalogue
     hospital.export(rows)
     assert hospital.catalogue == before
+
+
+def test_another_spelling_of_all_ids_frees_nobody(excluded):
+    respelt = {f"P-{numbers[0]:03}": numbers for numbers in OTHERS.values()}
+    assert excluded(respelt | {"P-005": [50]}) == {"P-005"}
+
+
+def test_one_moved_image_among_recompressed_ones_frees_nobody(excluded):
+    recompressed = {patient: [100 + number] for patient, (number,) in OTHERS.items()}
+    assert excluded(recompressed | {"p2": [102, 1], "p5": [50]}) == {"p5"}
