@@ -38,10 +38,9 @@ def update_objections(export: Export) -> None:
     for earlier in export.catalogue.objections:
         people = export.listed(earlier.patients)
         owner = next((person for person in people if person.id == earlier.id), None)
-        cells = {cell for cell, _ in earlier.cells if cell[1] != NO_IMAGE}
-        renamed = (person for person in people if person in stated and cells.intersection(dict(stated[person].cells)))
-        if (objector := owner or next(renamed, None)) and objector in stated:
-            stated[objector] = _continue(export, objector, earlier, stated[objector])
+        heirs = [person for person in people if person in stated and _is_same(earlier, stated[person])]
+        if heir := owner if owner in heirs else next(iter(heirs), None):
+            stated[heir] = _continue(export, heir, earlier, stated[heir])
         elif not (owner and _is_taken_back(export, owner, earlier)):
             remembered.append(earlier)
     # After new IDs, nothing is left of an objector who never had an image.
@@ -56,10 +55,20 @@ def _read_objection(export: Export, person: Person) -> Objection:
     return Objection(person.id, frozenset(person.patients), frozenset(cells), agreeing.total())
 
 
+def _is_same(earlier: Objection, now: Objection) -> bool:
+    """Whether a row still states an objection. Another row's is a second one, whose end does not end the first."""
+    shared = dict(earlier.cells).keys() & dict(now.cells).keys()
+    if earlier.id == now.id:
+        return bool(shared) or all(image == UNREADABLE for (_, image), _ in now.cells)
+    return any(image not in (NO_IMAGE, UNREADABLE) for _, image in shared)
+
+
 def _continue(export: Export, person: Person, earlier: Objection, now: Objection) -> Objection:
     """Keep the yeses that have stood beside the objection, which a partial export may lack, and unread columns."""
     columns = {_digest_column(export, column) for row in person.rows for column in row.answers}
     before = dict(earlier.cells)
+    if before.keys().isdisjoint(dict(now.cells)):  # the row's file cannot be read now
+        return earlier._replace(patients=earlier.patients | now.patients)
     cells = {cell: count for cell, count in earlier.cells if cell[0] not in columns}
     cells |= {cell: max(count, before.get(cell, 0)) for cell, count in now.cells}
     return now._replace(patients=earlier.patients | now.patients, cells=frozenset(cells.items()))

@@ -24,6 +24,7 @@ EXPORTS = {  # the rows of each export, and what is used of the last
         [[("A", 1, "no"), ("A", 2, "no")], ONE_ROW, [("A", 2)]],
         set(),
     ),
+    "a later objection is taken back": ([ONE_ROW, [("A", 2), ("A", 3, "pending")], [("A", 2), ("A", 3)]], set()),
     "a copy says yes": ([ONE_ROW, [("A", 2), ("B", 1)]], set()),
     "a twin stays after the objector's rows": ([[*ONE_ROW, ("B", 1), ("B", 3)], [("B", 3)]], set()),
     "the row says yes": ([ONE_ROW, [("A", 1), ("A", 2)]], BOTH),
