@@ -88,12 +88,14 @@ class Exclusion(NamedTuple):
         named: the forms of the ID that was given.
         patients: all whom the exclusion has ever reached.
         joins: whether it reaches similar IDs; `--another-person` says no.
+        has_evidence: False if no image was known for the ID, so that its request has listed nothing.
     """
 
     erasure: str
     named: frozenset[str]
     patients: frozenset[int]
     joins: bool = True
+    has_evidence: bool = True
 
 
 class Objection(NamedTuple):

@@ -192,6 +192,8 @@ class PatientLookup:
             erased = finding.before(max(request.requested for request in requests))
             pixels = export.pixels(erased_patients)
         holders = [upload for upload in erased.uploads if upload.uses]
+        if doubts and is_seen and not any(exclusion.has_evidence for exclusion in exclusions):
+            holders = [upload for upload in self.uploads if any(upload.time < other.requested for other in requests)]
         obstacles = {
             NO_EVIDENCE: not (is_seen or (doubts and any(UNKNOWN_ID in request.options for request in requests))),
             "the patient is readmitted, and would have to be erased again": not exclusions,

@@ -103,13 +103,15 @@ class Plan:
         exclusion = self._build_exclusion(answer.id)
         self.people |= lookup.export.listed(exclusion.patients)
         self.image_count += len(lookup.export.pixels(exclusion.patients))
+        is_doubtful = any(doubt != SPELLING_USED for doubt in answer.doubts)
+        is_accepted = UNKNOWN_ID in order.options and bool(is_doubtful or order.repeats)
+        is_seen = answer.is_seen or lookup.export.numbers(exclusion.patients)  # also under another spelling
+        exclusion = exclusion._replace(has_evidence=bool(is_seen or is_accepted))
         is_new = self._is_new(answer, exclusion)
         if is_new:
             self._request.patients |= exclusion.named
             lookup.catalogue.exclusions.append(exclusion)
-        is_doubtful = any(doubt != SPELLING_USED for doubt in answer.doubts)
-        is_accepted = UNKNOWN_ID in order.options and bool(is_doubtful or order.repeats)
-        if not (answer.is_seen or order.images or is_accepted):
+        if not exclusion.has_evidence:
             self.unseen.append(number)
             return []
         findings = [lookup.find(exclusion.named, exclusion.patients)]
@@ -129,7 +131,10 @@ class Plan:
         has_new_option = UNKNOWN_ID in self.order.options and UNKNOWN_ID not in options
         recorded = {request.name for request in self.lookup.requests}  # a killed command may have left no request
         is_covered = any(
-            earlier.erasure in recorded and earlier.patients >= exclusion.patients and earlier.joins >= exclusion.joins
+            earlier.erasure in recorded
+            and earlier.patients >= exclusion.patients
+            and earlier.joins >= exclusion.joins
+            and earlier.has_evidence >= exclusion.has_evidence
             for earlier in self.lookup.exclusions(answer.id)
         )
         return bool(self.order.repeats) or has_new_option or not is_covered

@@ -28,7 +28,7 @@ STORED_FIELDS = {
     ),
     tables.Image: "pixels patient id identifies role",
     tables.Alias: "id patients keys absent former",
-    tables.Exclusion: "erasure named patients joins",
+    tables.Exclusion: "erasure named patients joins has_evidence",
     tables.Objection: "id patients cells agreeing",
     tables.Selection: "mask lacks_ids",
     tables.Work: "name use selection vector time",

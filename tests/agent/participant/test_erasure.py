@@ -833,6 +833,23 @@ def test_unknown_counts_as_held_although_no_upload_is_named(alone):
     assert "permanently withdraws" in erase(alone, "former", options=[UNKNOWN_ID])
 
 
+def test_erasure_under_another_spelling_lists_what_may_hold_the_patient(alone):
+    patient = pick(alone)
+    start_new_catalogue(alone.agent.state)
+    erase(alone, patient.upper())
+    assert requests(alone)[0].vectors
+
+
+def test_erasure_of_an_unseen_id_does_not_cover_the_patient_who_then_appears(alone):
+    start_new_catalogue(alone.agent.state)
+    with pytest.raises(DataError, match="never seen"):
+        erase(alone, "late")
+    add_patient(alone, "late")
+    assert "`datavector patient erase` again" in missing(alone, "late")
+    erase(alone, "late")
+    assert requests(alone)[-1].vectors
+
+
 def test_lost_catalogue_holds_up_no_erasure_and_stays_lost(alone, receiver):
     patient = pick(alone)
     alone.agent.state.catalogue.write_text("{")
