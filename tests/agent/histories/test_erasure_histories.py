@@ -208,7 +208,10 @@ class ErasureHistory(History):
             works = {sha256_file(self.state.vector)} if self.state.vector.exists() else set()
             if not self.is_store_behind:
                 works |= {*self.aggregator.vectors_in_force(), *self.aggregator.results_in_force().values()}
-            assert not [work for work in works if scans & self.witness.images_by_work.get(work, set())]
+            # An evaluation may decode the training images too, but its results are about the tested ones.
+            tested = {report: images for report, images in self.witness.tested_by_report.items() if images}
+            held = self.witness.images_by_work | tested
+            assert not [work for work in works if scans & held.get(work, set())]
 
     def _ask_for_everything(self):
         self.days += 29

@@ -32,6 +32,7 @@ class Witness:
 
     Attributes:
         images_by_work: what each vector and report has read, by its SHA-256.
+        tested_by_report: those of a report's images that its results are about.
         used: the images of all work that has left, and of all personalised fits.
         checked_patients: those whom a check has found in the data.
         seen_objectors: those whose objections a check has read.
@@ -47,7 +48,7 @@ class Witness:
         self._on_call = on_call
         self._images_by_version = {}
         self._read = self._tested = frozenset()
-        self._tested_by_report = {}
+        self.tested_by_report = {}
         self._trained = set()
         self._changes_at_check = self._changes_at_permit = 0
         self._changes_at_roster = self._first_training = None
@@ -109,7 +110,7 @@ class Witness:
     def _submit_evaluation(self, complete, client, report, base):
         if self._read:  # otherwise it is a refusal
             self.images_by_work[sha256_of(report)] = self._read
-            self._tested_by_report[sha256_of(report)] = self._tested
+            self.tested_by_report[sha256_of(report)] = self._tested
         self._meanwhile()
         return complete(client, report, base)
 
@@ -188,7 +189,7 @@ class Witness:
                 earlier |= images
 
     def _assert_independence(self, report):
-        tested = self._tested_by_report[sha256_of(report)]
+        tested = self.tested_by_report[sha256_of(report)]
         trained_patients = {scan.patient for scan in self._trained if not scan.is_confusable}
         assert not [scan for scan in tested if scan.patient in trained_patients], "a trained patient is tested"
         assert not report.touched, "the test split is lost"
