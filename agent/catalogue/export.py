@@ -116,9 +116,8 @@ class Export:
         ids = {person.id for person in self.people.values() if person.id and person.images}
         seem_new = 2 * len(changed) > len(followed)
         # After a recompression, a stray image may be all that is followed. It must not end IDs that are still in use.
-        is_stray = len(followed) < MIN_FOLLOWED_FRACTION * len(ids) and 2 * len(ids & catalogue.aliases.keys()) > len(
-            ids
-        )
+        are_most_known = 2 * len(ids & catalogue.aliases.keys()) > len(ids)
+        is_stray = are_most_known and len(followed) < MIN_FOLLOWED_FRACTION * len(ids)
         have_most_changed = seem_new and not is_stray
         is_renewed = have_most_changed or not changed.keys().isdisjoint(changed.values())
         are_all_unknown = anchors and ids and not followed and ids.isdisjoint(catalogue.aliases)
