@@ -196,26 +196,35 @@ def review_images(
         CatalogueLost
     """
     require_current_mounts(data)
-    _require_consent_columns(read_catalogue(state).roster.data, data)
+    earlier = read_catalogue(state).roster.data
+    _require_moved_filter(earlier, data)
+    dropped = _find_dropped_consent(earlier, data)
     files = KnownFiles.load(state.known_files, read_only=read_only)
     with files.serving_headers():
         digest_files = partial(files.digest_files, input=base.input, on_batch=on_batch)
-        listed = read_index(state, data, base.classes, digest_files=digest_files)
+        listed = read_index(state, data, base.classes, digest_files=digest_files, skips_consent=bool(dropped))
+    if dropped:  # raised only after the other columns' objections are stored, and their images deleted
+        listed = replace(listed, fault=dropped)
     listed = listed.identified(base.input, files, on_batch)
     # Saved at once, so that an objection is remembered even if the check fails later on.
     with nullcontext(read_catalogue(state)) if read_only else editing_catalogue(state) as catalogue:
         inventory = update_catalogue(state, catalogue, listed, files, data.folder)
-    return _compare(state, inventory, data, base.input, update)
+    review = _compare(state, inventory, data, base.input, update)
+    return replace(review, roster=review.roster._replace(data=earlier)) if dropped else review
 
 
-def _require_consent_columns(earlier: Mapping[str, Any], data: Data) -> None:
-    """Raise ConsentUnknown if no setting names a column by which the `earlier` settings have left images out."""
+def _find_dropped_consent(earlier: Mapping[str, Any], data: Data) -> ConsentUnknown | None:
+    """Return an error if no setting names a column that the `earlier` settings have read as consent."""
     named = {*map(normalize_name, (*data.consent, *data.ignore_columns))}
     if dropped := [repr(column) for column in earlier.get("consent", ()) if normalize_name(column) not in named]:
-        raise ConsentUnknown(
+        return ConsentUnknown(
             f"data.consent no longer names {format_list(dropped)}, by which patients could object",
             remedy="put the entry back; if the column no longer matters, name it in data.ignore_columns",
         )
+    return None
+
+
+def _require_moved_filter(earlier: Mapping[str, Any], data: Data) -> None:
     if dropped := migrations.find_dropped_filter(earlier, data):
         raise ConsentUnknown(
             f"no setting reads {format_list(dropped)} any more, by which data.filter has left images out",
@@ -360,13 +369,21 @@ def find_loss(before: int, now: int, lost_classes: Sequence[str], unit: str) -> 
     )
 
 
-def read_index(state: StateFolder, data: Data, classes: Classes, *, digest_files: DigestFiles) -> ImageDataset:
+def read_index(
+    state: StateFolder, data: Data, classes: Classes, *, digest_files: DigestFiles, skips_consent: bool = False
+) -> ImageDataset:
     """Index the images that the settings in `data` allow. Raise ConsentUnknown if the data cannot be indexed.
 
     Args:
         digest_files: computes pixel digests, which are needed to find duplicates of objecting patients' images.
+        skips_consent: whether a column for consent may be unread. The images must then not be used.
     """
-    options = replace(data.manifest_options(classes), digest_files=digest_files, defers_fault=True)
+    options = replace(
+        data.manifest_options(classes),
+        digest_files=digest_files,
+        defers_fault=True,
+        allows_unread_consent=skips_consent,
+    )
     try:
         if not (exists(state.manifest_marker) and is_dir(data.path)):
             return ImageDataset.read(data.path, options)

@@ -165,7 +165,7 @@ class ManifestOptions:
         defers_fault: whether labels that would be misread give an `Index.fault` instead of an error. The images must
             then not be used, but an agent can still delete what objections and erasures exclude.
         digest_files: a `KnownFiles.digest_files` that remembers, so that the search for copies reads no file twice.
-        allows_unread_consent: only for counting what earlier settings admitted; such images must not be used.
+        allows_unread_consent: only for counting and deleting; such images must not be used.
     """
 
     columns: Mapping[str, str] = field(default_factory=dict)

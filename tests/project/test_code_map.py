@@ -23,7 +23,7 @@ def named_tests(module):
 def test_each_step_of_the_guide_names_a_function_of_its_file():
     guide = (ROOT / "docs/development.md").read_text()
     rows = re.findall(r"(?m)^\|.+\| `([\w.]+)` \| `([\w/]+)\.py` \|$", guide)
-    assert len(rows) == 18
+    assert len(rows) == 21
     for function, file in rows:
         module = file.replace("/", ".")
         assert pkgutil.resolve_name(f"{module}:{function}").__module__ == module

@@ -331,3 +331,24 @@ def test_patient_of_a_suppressed_class_is_neither_trained_on_nor_recorded(consen
     assert {file.parent for file in trainings[0]} == {file.parent for file in north.files} - {rare.parent}
     assert PatientLookup(north.agent.settings).answer(north.patients[rare.read_bytes()]).verdict is Verdict.NOT_USED
     assert f"not training on {rare.parent.name}" in caplog.text
+
+
+def test_objection_is_remembered_while_a_vanished_consent_entry_stops_the_agent(hospital):
+    north = hospital("north", watch=False)
+    manifest = north.folder / "manifest.csv"
+
+    def write_manifest(*objectors):
+        north.objectors.clear()
+        north.write_manifest(*objectors)
+        manifest.write_text(manifest.read_text().replace("\n", ",\n").replace("consent,", "consent,opt_out", 1) + ",")
+
+    write_manifest()
+    north.restart(consent={"consent": "yes", "opt_out": ""})
+    north.run_once()
+    write_manifest(north.files[0])
+    north.restart(consent={"consent": "yes"})
+    for _ in range(2):
+        with pytest.raises(ConsentUnknown, match="no longer names 'opt_out'"):
+            north.run_once()
+    catalogue = read_catalogue(north.agent.state)
+    assert (len(catalogue.objections), len(catalogue.roster.samples)) == (1, len(north.files) - 1)
