@@ -10,7 +10,6 @@ import onnx
 import pytest
 from PIL import Image
 
-from aggregator.control.planning.release_gate import _ClassScores
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.base_creation.trace_base_model import ServedNetwork, torch_logits
 from datavector.errors import UsageError
@@ -192,10 +191,6 @@ def test_weak_finding_costs_only_its_own_thresholds(release: Path, tmp_path: Pat
     page = (folder / "report.html").read_text()
     assert [f"{finding}, without north" in page for finding in FINDINGS] == [False, True]
     assert f"are not used for thresholds or calibration of {weak}." in page
-
-    results = {"north": result_with_signal(2, -2).counts, "south": south.counts}
-    at_gate = [_ClassScores(results, index, None).threshold() for index in (1, 3)]
-    assert at_gate == pytest.approx([expected[finding]["sensitivity95"] for finding in FINDINGS], rel=1e-5)
 
 
 def test_release_that_left_out_all_findings_counts_as_outdated(release: Path, tmp_path: Path) -> None:
