@@ -71,9 +71,10 @@ def test_upgraded_aggregator_lists_every_resource_and_serves_the_same_model(reco
         until(lambda: "base upgrade" in aggregator.status().waiting_for, "the status", process=aggregator.process)
     status = recorded.start("status", "--store", aggregator.store.root, log="status").succeed()
     assert [name for name in (*names, "Withdrawn") if name not in status] == []
-    fetch = ("release", "fetch", "--output", "again", "--unsigned")  # the recorded CA has signed it, not the fresh one
-    recorded.run_hospital("south", aggregator.address, *fetch).succeed()
-    assert "FAIL" not in recorded.start("verify", "again", *recorded.trust, log="verify").succeed()
+    # The upgrade gives the release a new state, which the aggregator signs with its key: here, that of a fresh CA.
+    trust = ("--ca", "certs/ca.crt") if recorded.signs_releases else ("--unsigned",)
+    recorded.run_hospital("south", aggregator.address, "release", "fetch", "--output", "again", "--unsigned").succeed()
+    assert "FAIL" not in recorded.start("verify", "again", *trust, log="verify").succeed()
     after, before = (sha256_file(recorded.folder / name / "1/model.onnx") for name in ("again", "release"))
     assert after == before
     assert aggregator.process.terminate() == 0
