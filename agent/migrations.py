@@ -393,11 +393,11 @@ class _Import:
         numbers_by_mask = defaultdict[int, set[int]](set)
         for id, (_, images, mask) in self._ids.items():
             alias = catalogue.aliases[id]
-            own = alias.former or alias.patients
+            patients = alias.former or alias.patients
             for image in images:
                 holders = self._numbers[image]
                 numbers_by_mask[mask].update(
-                    number for patient, number in holders.items() if patient in own or image not in self._blanks
+                    number for patient, number in holders.items() if patient in patients or image not in self._blanks
                 )
         without_id = self._old.patients.get(self._without_id, _OldPatient()).sets
         for position in range(len(self._old.sets)):

@@ -298,8 +298,8 @@ class Export:
             catalogue.aliases[alias.id] = alias._replace(patients=alias.patients or tuple(sorted(patients)))
             for link in tuple(patients) + alias.keys:
                 self._ids.setdefault(link, []).append(alias.id)
-        own = {catalogue.images[number].pixels for number in self.numbers(patients)}
-        for image in sorted(pixels - own):
+        recorded = {catalogue.images[number].pixels for number in self.numbers(patients)}
+        for image in sorted(pixels - recorded):
             self._images.setdefault(min(patients), []).append(self._add_image(image, min(patients)))
         return patients
 

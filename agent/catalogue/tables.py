@@ -247,8 +247,8 @@ class Catalogue:
             patients = self.patients_of(self.digest(record.group))
             for pixels in record.pixels:
                 equal = by_pixels.get(self.digest(pixels), ())
-                own = [number for number in equal if self.images[number].patient in patients]
-                numbers.update(own or (number for number in equal if self.images[number].identifies))
+                of_patient = [number for number in equal if self.images[number].patient in patients]
+                numbers.update(of_patient or (number for number in equal if self.images[number].identifies))
         return numbers
 
     def select(self, records: Iterable[ImageRecord]) -> Selection | None:
