@@ -34,9 +34,9 @@ def assert_answers_as_recorded(recorded: Deployment, hospital: str, *, is_refitt
     before = recorded.read_json("patient-show.json")[hospital]
     now = recorded.look_up_all(hospital, before)
     for patient, answer in before.items():
-        for fit in answer["patient"]["personalised_models"]:
-            if is_refitted and fit["is_stored"]:
-                fit["time"] = ANY
+        fits = answer["patient"]["personalised_models"]
+        if is_refitted and fits and fits[0]["is_stored"]:  # its name depends on the version of DataVector
+            fits[:] = [fits[0] | {"name": ANY, "time": ANY}, *fits[1:], fits[0] | {"is_stored": False}]
         assert now[patient] == answer
 
 
