@@ -21,7 +21,7 @@ LARGE_BLOCK = 8 * MEBIBYTE  # allocations of this size or more use mmap; that in
 
 
 def max_batch_size(height: int, width: int, input: Input) -> int:
-    """Return the largest batch size for images of this size, which is 0 for a DICOM file without an image."""
+    """Return the largest batch size for images of this size. A DICOM file without an image has no pixels."""
     return max(1, min(MAX_BATCH_SIZE, MAX_BATCH_PIXELS // max(1, _padded_pixels(height, width, input))))
 
 
