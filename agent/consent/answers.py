@@ -95,13 +95,15 @@ class Answers:
         return any("validation" in (entry.payload or ()) for entry in reports)
 
     def is_own_model_closed(self, vector: str) -> bool:
-        """Whether the own model must not be reported, as it was before the last exclusion.
+        """Whether the own model must not be reported: it holds an erased patient, or was reported before an exclusion.
 
         It stays the same from one version to the next, so its two figures would differ by the excluded patient alone.
 
         Args:
             vector: the SHA-256 of its vector. The ledger dates the model by it, so one that is not in there is closed.
         """
+        if any(sha256 == vector for request in read_erasures(self._state.ledger) for _, sha256 in request.vectors):
+            return True
         entries = self._state.ledger.entries()
         since = [*dropwhile(lambda entry: (entry.what, entry.sha256) != (EntryKind.VECTOR, vector), entries)]
         reports = (entry for entry in since if entry.what == EntryKind.EVALUATION)

@@ -156,11 +156,14 @@ class ConsentGuard:
         return Permit(images, roster, splits, selections, review.remaining)
 
     @contextmanager
-    def sending(self, client: Client, permit: Permit) -> Iterator[None]:
+    def sending(self, client: Client, permit: Permit, own_vector: str = "") -> Iterator[None]:
         """Within the `with` block, make `client` check consent again before each attempt to send something.
 
         If an image in `permit` has since been excluded or edited, the client raises WorkOutdated and sends nothing. If
         the check passes, the upload's patients are recorded for `datavector patient show`.
+
+        Args:
+            own_vector: the SHA-256 of the own model's vector. Results with a baseline hold its patients too.
         """
 
         def check_and_record(message: Message | None) -> None:
@@ -174,6 +177,9 @@ class ConsentGuard:
                 elif isinstance(message, EvaluationReport) and not message.refusal:
                     sha256 = hashlib.sha256(message.SerializeToString(deterministic=True)).hexdigest()
                     permit.record(catalogue, sha256, {"test" if len(permit.images.subset("test")) else "val": Use.TEST})
+                    trainings = [work for work in catalogue.works if work.name == own_vector]
+                    for work in trainings if message.HasField("baseline") else ():
+                        catalogue.add_work(sha256, work.use, catalogue.selections[work.selection], None, timestamp())
 
         with client.checking(check_and_record):
             yield

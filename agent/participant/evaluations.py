@@ -39,7 +39,7 @@ def evaluate_release(agent: Agent, phase: Participating, poll: PollReply, guard:
         return False
     permit = guard.permit(ALL_SPLITS)
     evaluator = create_evaluator(agent, replace(phase.inputs, images=permit.images), phase.vector)
-    with guard.sending(agent.client, permit):
+    with guard.sending(agent.client, permit, phase.vector.sha256):
         logger.info("evaluation of %s: %s", poll.version, evaluator.evaluate(poll))
     return True
 
