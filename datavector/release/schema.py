@@ -86,7 +86,7 @@ class HospitalClassResults(TypedDict):
 class PatientFlowCounts(TypedDict):
     """A hospital's patient flow. All numbers except `refused` and `counted` are rounded up."""
 
-    total: int  # all that the agent could use when it evaluated: with a label, and without an objection
+    total: int  # all in the agent's splits when it evaluated, which can be fewer than those with a label and consent
     training: int  # not held out, and so for training or early stopping
     heldOut: int
     leftOut: int  # held out, but excluded for a suppressed class or unreadable images

@@ -37,7 +37,7 @@ def test_tables_equal_the_report_and_no_true_count_exceeds_its_bound(name: str, 
     for flow in read_rows(tmp_path / "flow.csv"):
         if flow["role"]:
             eligible = count_eligible(recording, flow["hospital"])
-            assert 0 <= int(flow["eligible_at_most"]) - eligible < 10, "two of its parts are rounded up to fives"
+            assert 0 <= int(flow["included_at_most"]) - eligible < 10, "two of its parts are rounded up to fives"
 
 
 def test_release_without_figures_is_refused(tmp_path: Path):

@@ -41,7 +41,7 @@ def csv_tables(release: ReleaseInfo) -> dict[str, Rows]:
 
 
 def _flow(release: ReleaseInfo) -> Rows:
-    bounds = (f"{name}_at_most" for name in ("eligible", "training", "held_out", "excluded"))
+    bounds = (f"{name}_at_most" for name in ("included", "training", "held_out", "excluded"))
     yield "hospital", "role", "unit", *bounds, "refused", "evaluated"
     for name, counts, _ in patient_flows(release):
         numbers = map(counts.get, ("total", "training", "heldOut", "leftOut", "refused", "counted"))

@@ -175,9 +175,9 @@ def _format_partition(release: ReleaseInfo) -> str:
 
 
 def _format_flows(release: ReleaseInfo) -> str:
-    """Describe how many patients each hospital could use, set aside for training, and evaluated."""
+    """Describe how many patients each hospital included, set aside for training, and evaluated."""
     descriptions = [
-        f"{row.hospital} ({row.format('total')} eligible {person_noun(release, row.hospital)}s, "
+        f"{row.hospital} ({row.format('total')} included {person_noun(release, row.hospital)}s, "
         f"{row.format('training')} for training or early stopping, {row.format('counted')} evaluated)"
         for row in patient_flows(release)
     ]

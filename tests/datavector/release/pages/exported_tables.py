@@ -65,8 +65,8 @@ def _cell(cells: dict[str, str], part: str) -> str:
 
 
 def _flow(report, row):
-    cells = report.row("flow by hospital", row["hospital"], "eligible")
-    columns = "eligible_at_most training_at_most held_out_at_most excluded_at_most refused evaluated"
+    cells = report.row("flow by hospital", row["hospital"], "included")
+    columns = "included_at_most training_at_most held_out_at_most excluded_at_most refused evaluated"
     for cell, column in zip(cells.values(), columns.split(), strict=False):
         assert cell.startswith("at most") == (column.endswith("at_most") and row[column] != "0")
         yield cell, column

@@ -622,7 +622,7 @@ def test_model_card_has_headline_and_items_in_tripod_order(reference_only, evalu
 def test_model_card_states_excluded_patients_and_ood_detection(clinics):
     texts = {item["title"]: item["text"] for item in card_items(clinics)["items"]}
     assert texts["Intended use and users"].startswith("Not stated.")
-    flow = "rosendahl (at most 430 eligible patients, at most 300 for training or early stopping, 128 evaluated)"
+    flow = "rosendahl (at most 430 included patients, at most 300 for training or early stopping, 128 evaluated)"
     assert flow in texts["Participant flow"]
     assert texts["Sample size"] == "not stated"
     assert "**Sample size** (10): By power" in model_card(clinics | {"about": {"size": "By power"}})
