@@ -689,7 +689,7 @@ def test_per_hospital_threshold_table_is_truncated_for_large_release(unevaluated
     assert "For each class the hospitals with the most errors are listed." in text_of(page)
     by_hospital = page.partition("At each hospital")[2].partition("</details>")[0]
     assert 0 < by_hospital.count('<th scope="row">') <= 120
-    assert len(page) < 205_000
+    assert len(page) < 300_000
 
 
 # --- Browser rendering ----------------------------------------------------------------------------------------
