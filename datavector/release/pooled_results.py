@@ -204,6 +204,7 @@ def _hospital_class_results(
         "others": int(negatives.sum()),
         "recognised": correct,
         "refused": ood,
+        "auroc": _rounded(auroc(negatives, positives)),
         "points": at_thresholds,
     }
 

@@ -80,6 +80,7 @@ class HospitalClassResults(TypedDict):
     others: int
     recognised: int
     refused: int | None
+    auroc: NotRequired[Interval | None]
     points: dict[str, ThresholdCounts]
 
 

@@ -7,7 +7,7 @@ Tests: tests/datavector/release/pages/test_export.py.
 
 from collections.abc import Iterator, Sequence
 
-from datavector.evaluation.bootstrap import ACCURACY, BALANCED_ACCURACY, SENSITIVITY, SPECIFICITY
+from datavector.evaluation.bootstrap import ACCURACY, AUROC, BALANCED_ACCURACY, SENSITIVITY, SPECIFICITY
 from datavector.release.formatting import ALL_HOSPITALS, REFERENCE_SET, dataset_metrics, is_noised
 from datavector.release.lineage import results_by_class, training_hospitals
 from datavector.release.pages.hospital_results import describe_rates_at_thresholds, patient_flows
@@ -49,10 +49,11 @@ def _flow(release: ReleaseInfo) -> Rows:
 
 
 def _baseline(release: ReleaseInfo, results: ReleaseResults) -> Rows:
-    yield "hospital", "role", "unit", "evaluated", "own_auroc", *_columns("merged_auroc", "difference")
+    columns = "own_auroc", *_columns("merged_auroc", "difference"), "auroc_classes"
+    yield "hospital", "role", "unit", "evaluated", *columns
     for name, patients, own_auroc, merged, difference in baselines(release, results):
         figures = Percentages.of(own_auroc).value, *Percentages.of(merged), *map(int, Percentages.of(difference))
-        yield *_identify(release, name), person_noun(release, name), patients, *figures
+        yield *_identify(release, name), person_noun(release, name), patients, *figures, merged.classes
 
 
 def _classes(release: ReleaseInfo, results: ReleaseResults) -> Rows:
@@ -64,8 +65,8 @@ def _classes(release: ReleaseInfo, results: ReleaseResults) -> Rows:
         yield *_identify_pool(release), label, *counts, *rates, *Percentages.of(results.leading_auroc(label=label))
     for name, label, at_hospital in _classes_at_hospitals(release):
         counts = at_hospital["patients"], at_hospital["others"], at_hospital.get("refused")
-        sensitivity = class_at_hospital(at_hospital).percent(SENSITIVITY)
-        yield *_identify(release, name), label, *counts, *sensitivity, *NO_FIGURE, *NO_FIGURE
+        table = class_at_hospital(at_hospital)
+        yield *_identify(release, name), label, *counts, *table.percent(SENSITIVITY), *NO_FIGURE, *table.percent(AUROC)
 
 
 def _thresholds(release: ReleaseInfo, results: ReleaseResults) -> Rows:

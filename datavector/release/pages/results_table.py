@@ -100,9 +100,10 @@ def without_baseline(release: ReleaseInfo, rows: Sequence[BaselineRow]) -> list[
 
 
 def class_at_hospital(results: HospitalClassResults) -> Results:
-    """Return the rates of one class at one hospital. There can be too many for `ReleaseResults` to compute them all."""
+    """Return the figures of one class at one hospital. There can be too many for `ReleaseResults` to compute them all."""
     positives, negatives = results["patients"] or 0, results["others"]
     figures = proportion(MERGED, SENSITIVITY, results["recognised"], positives, "")
+    figures += _aurocs(results)
     for name, counts in results["points"].items():
         figures += proportion(MERGED, SENSITIVITY, counts["truePositives"], positives, "", name)
         figures += proportion(MERGED, SPECIFICITY, negatives - counts["falsePositives"], negatives, "", name)

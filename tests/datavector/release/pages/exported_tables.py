@@ -74,19 +74,18 @@ def _flow(report, row):
 
 def _baseline(report, row):
     cells = report.row("own and the merged", row["hospital"], "own model")
-    columns = ("evaluated", "own_auroc", _interval("merged_auroc"), _interval("difference"))
+    columns = ("evaluated", "own_auroc", f"{_interval('merged_auroc')} auroc_classes", _interval("difference"))
     yield from zip(cells.values(), columns, strict=True)
 
 
 def _classes(report, row):
-    if row["hospital"] not in POOLED:
+    if row["hospital"] in POOLED:
+        cells = report.row("confidence intervals", row["class"], "specificity")
+        yield cells["specificity"].replace("none to report", "0 of 0"), f"{_interval('specificity')} * negatives"
+    else:
         cells = report.row("", row["hospital"], "without it", row["class"])
-        yield cells["sensitivity"], f"{_interval('sensitivity')} * positives"
-        yield from ((cells["refused"], "refused"), (cells["without it"], "negatives"))
-        return
-    cells = report.row("confidence intervals", row["class"], "specificity")
+        yield cells["without it"], "negatives"
     yield cells["sensitivity"].replace("none to report", "0 of"), f"{_interval('sensitivity')} * positives"
-    yield cells["specificity"].replace("none to report", "0 of 0"), f"{_interval('specificity')} * negatives"
     yield _cell(cells, "AUROC"), _interval("auroc")
     yield (re.findall(r"(\d+) more refused", cells["sensitivity"]) or ["0"])[0], "refused"
 

@@ -7,6 +7,7 @@ import pytest
 
 from datavector.errors import UsageError
 from datavector.evaluation.patient_counts import Baseline
+from datavector.evaluation.roc import auroc
 from datavector.release.pages.export import export_report
 from datavector.release.pages.methods import describe_methods
 from datavector.release.pooled_results import add_hospital_results, evaluate_reference_set
@@ -52,6 +53,14 @@ def test_external_hospital_has_its_own_rows_and_subgroups_are_summed(study, tmp_
     (subgroup,) = read_rows(tmp_path / "subgroups.csv")
     assert subgroup["subgroup"] == " =sex: female", "a spreadsheet must not compute a hospital's text"
     assert subgroup["evaluated"] == "388"
+
+
+def test_external_hospital_has_the_auroc_of_each_class(study, tmp_path):
+    export_report(study, tmp_path)
+    exported = [row["auroc"] for row in read_rows(tmp_path / "classes.csv") if row["hospital"] == "vienna"]
+    areas = [auroc(*histograms) for histograms in CLINIC_RESULTS["vienna"].counts.scores]
+    assert exported == [f"{100 * area.value:.0f}" if area else "" for area in areas]
+    assert any(exported)
 
 
 def test_report_opens_with_the_baselines_and_names_who_sent_none(study, tmp_path):
