@@ -10,6 +10,7 @@ import re
 from pathlib import Path
 
 from datavector.errors import ReleaseError, UsageError
+from datavector.evaluation.bootstrap import AUROC
 from datavector.release import CARD_FILE, REPORT_FILE
 from datavector.release.formats import has_renderable_results
 from datavector.release.pages.csv_tables import csv_tables
@@ -60,15 +61,19 @@ def _figures(release: ReleaseInfo) -> dict[str, str]:
     """Render the report's figures as SVG documents, by file name."""
     classes = release["classes"]
     figures = {}
-    if rows := baselines(release, ReleaseResults(release)):
+    results = ReleaseResults(release)
+    if rows := baselines(release, results):
         figures["baseline.svg"] = _draw("forest", rows)
+    pooled = "pooled " if len(release["evaluation"]["hospitals"]) > 1 else ""
     for label, curves in plots(classes, release["evaluation"].get("scores", []), classes).items():
         stem = "-".join([str(classes.index(label) + 1), *re.findall(r"\w+", label[:40])])
-        figures[f"roc-{stem}.svg"] = _draw("curves", [curves.roc], f"ROC curve of {label}")
-        figures[f"precision-recall-{stem}.svg"] = _draw(
-            "curves", [curves.precision_recall], f"Precision-recall curve of {label}"
-        )
-        figures[f"net-benefit-{stem}.svg"] = _draw("curves", [curves.net_benefit], f"Decision curve of {label}")
+        for prefix, title, plot, legend in (
+            ("roc", "ROC curve", curves.roc, f"AUROC {results.percent(AUROC, label=label)}"),
+            ("precision-recall", "precision-recall curve", curves.precision_recall, "at the evaluated prevalence"),
+            ("net-benefit", "decision curve", curves.net_benefit, "dashed: treat all; 0: treat none"),
+        ):
+            name = f"{label}: {pooled}{title}"
+            figures[f"{prefix}-{stem}.svg"] = _draw("curves", [plot], name, (name, legend))
     if predictions := confusion_and_reliability(classes, release["evaluation"]):
         figures["reliability.svg"] = _draw("reliability", predictions["steps"])
     return figures

@@ -17,7 +17,7 @@ class Plot(NamedTuple):
     """A plot in a 100 x 100 square.
 
     Attributes:
-        x_max, y_max: the tick labels at the ends of the axes.
+        x_max, y_max: the values at the ends of the axes.
         line: the model's curve, as an SVG path.
         baseline: the SVG path of a reference curve; "" for none.
         zero: the SVG y coordinate of the value 0.
@@ -25,8 +25,8 @@ class Plot(NamedTuple):
 
     x_label: str
     y_label: str
-    x_max: str
-    y_max: str
+    x_max: float
+    y_max: float
     line: str
     baseline: str = ""
     zero: int = 100
@@ -63,8 +63,8 @@ def _plots(negatives: NDArray[np.int64], positives: NDArray[np.int64]) -> Curves
     has_precision = true_positives > 0
     roc_curve = _path(false_positives / false_positives[0], sensitivity)
     return Curves(
-        Plot("1 - specificity", "sensitivity", "100 %", "100 %", roc_curve, CHANCE_DIAGONAL),
-        Plot("sensitivity", "PPV", "100 %", "100 %", _path(sensitivity[has_precision], precision[has_precision])),
+        Plot("1 - specificity, %", "sensitivity, %", 100, 100, roc_curve, CHANCE_DIAGONAL),
+        Plot("sensitivity, %", "PPV, %", 100, 100, _path(sensitivity[has_precision], precision[has_precision])),
         _net_benefit(false_positives, true_positives),
     )
 
@@ -90,10 +90,10 @@ def _net_benefit(false_positives: NDArray[np.int64], true_positives: NDArray[np.
     model_curve = path(true_positives[: len(thresholds)], false_positives[: len(thresholds)])
     zero = round(100 / (1 + NEGATIVE_RANGE))
     return Plot(
-        "threshold",
+        "threshold probability, %",
         "net benefit",
-        "50 %",
-        f"{prevalence:.2f}",
+        100 * MAX_THRESHOLD,
+        float(prevalence),
         model_curve,
         path(true_positives[0], false_positives[0]),
         zero,
