@@ -8,6 +8,7 @@ from importlib.metadata import version
 from pathlib import Path
 
 from datavector.artifacts.base_model import Input
+from datavector.evaluation.patient_counts import UNCAPPED_PATIENTS
 from datavector.release.formats import describe_head
 from datavector.release.formatting import model_warning, unit
 from datavector.release.lineage import is_interim, pretrained_origin, results_by_class, training_hospitals
@@ -50,6 +51,8 @@ def describe_methods(release: ReleaseInfo) -> str:
         compared=compared,
         without_baseline=without_baseline(release, compared),
         has_auroc_within=AurocKind.of(release) is AurocKind.WITHIN,
+        may_be_capped=len(evaluated) > 1 and any(entry["images"] > UNCAPPED_PATIENTS for entry in evaluated.values()),
+        uncapped_patients=UNCAPPED_PATIENTS,
         has_thresholds=any(results["points"] for results in by_class.values()),
         by_reference_set=[label for label, results in by_class.items() if results.get("pointsOf") == "site"],
         is_surely_noised=built >= NOISED_SINCE,

@@ -123,7 +123,7 @@ def _items(release: ReleaseInfo) -> Iterator[tuple[str, str, str]]:
     yield (
         "13",
         "Class imbalance",
-        f"Training weighs classes by frequency (logit adjustment); results are given by {label_noun}",
+        f"Training compensates for class frequencies (logit adjustment); results are given by {label_noun}",
     )
     yield (
         "14",
@@ -210,7 +210,7 @@ def _format_field(release: ReleaseInfo, field: str) -> str:
     hospitals = release["evaluation"]["hospitals"]
     values = {name: metrics.get("about", {}).get(field, MISSING) for name, metrics in hospitals.items()}
     if policy_value := release.get("about", {}).get(field):
-        values = {"all": policy_value, **values}
+        values = {"all": policy_value} | {name: value for name, value in values.items() if value != MISSING}
     return format_list([f"{name}: {value}" for name, value in values.items()], MAX_LISTED) or MISSING
 
 

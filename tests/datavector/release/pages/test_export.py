@@ -1,5 +1,6 @@
 """What `datavector release report` writes. tests/released/test_reports.py runs the command on signed releases."""
 
+import re
 from dataclasses import replace
 from xml.etree import ElementTree
 
@@ -87,12 +88,27 @@ def test_figures_are_svg_documents_inside_the_folder(study, tmp_path):
         assert all(f'd="{line.get("d")}"' in page for line in root.findall(".//{*}path"))
 
 
+def test_roc_figure_names_its_class_and_its_pooled_auroc(study, tmp_path):
+    export_report(study, tmp_path)
+    (path,) = tmp_path.glob("roc-1-*.svg")
+    title, legend, *_ = (text.text for text in ElementTree.parse(path).findall(".//{*}text"))
+    assert study["classes"][0] in title
+    assert re.findall(r"\d+", legend) == [f"{100 * share:.0f}" for share in study["evaluation"]["byClass"][0]["auroc"]]
+
+
 def test_methods_claim_only_what_the_version_that_built_the_model_did(study):
     current, older = (describe_methods(study | {"software": {"model": version}}) for version in ("0.24.0", "0.9.0"))
     assert study["base"]["training"] in current
     assert "vienna contributed no training data" in current
     for caveat in ("depending on their version", "perhaps including external ones"):
         assert (caveat in current, caveat in older) == (False, True)
+
+
+@pytest.mark.parametrize(("patients", "is_stated"), [(200, False), (201, True)])
+def test_methods_state_that_a_large_hospital_is_weighted_down(study, patients, is_stated):
+    hospitals = {name: metrics | {"images": patients} for name, metrics in study["evaluation"]["hospitals"].items()}
+    methods = describe_methods(study | {"evaluation": study["evaluation"] | {"hospitals": hospitals}})
+    assert ("weighted down" in methods) == is_stated
 
 
 def test_export_neither_mixes_with_earlier_files_nor_takes_a_personalised_model(study, tmp_path):
