@@ -1,10 +1,11 @@
-"""How often the 95% intervals of the AUROC within hospitals contain the true value.
+"""How often the 95% intervals of the AUROC within hospitals, and of a baseline, contain the true value.
 
     python -m bench.models.intervals DATA/skin-sites --recipe 126px-12-epochs
 
 The recorded test probabilities of bench/results/ are the population, and test sets of the same size are drawn from it.
 The recorded models take turns. A release's figure is computed from noisy histograms, as hospitals
 upload them. Each truth is the population's exact value for the same classes, and for a release with the same weights.
+For a baseline, the hospitals take turns too: the fewest patients that allow one are drawn from a hospital's own.
 """
 
 from collections import defaultdict
@@ -13,15 +14,23 @@ from pathlib import Path
 
 import numpy as np
 
+from agent.evaluation.own_baseline import ReportedSamples, compare_with_own_model
 from bench.common.cli import create_parser
 from bench.common.tables import print_table
 from bench.recorded import Recording
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.evaluation.bootstrap import AUROC_WITHIN, bootstrap, count_pairs
-from datavector.evaluation.patient_counts import MIN_CLASS_PATIENTS, evaluate_logits, softmax
-from datavector.evaluation.roc import stratified_auroc
+from datavector.evaluation.patient_counts import (
+    MIN_BASELINE_PATIENTS,
+    MIN_CLASS_PATIENTS,
+    PatientEvaluation,
+    evaluate_logits,
+    softmax,
+)
+from datavector.evaluation.roc import MIN_AUROC_PATIENTS, stratified_auroc
 from datavector.evaluation.samples import Samples
 from datavector.evaluation.score_noise import ScoreNoise
+from datavector.labels import keep_classes
 from datavector.release.pooled_results import stratify_scores
 
 Outcome = tuple[str, Sequence[float], float]  # a figure's name, its estimate, and the truth
@@ -44,14 +53,19 @@ def main() -> None:
         test = Samples(population.classes, population.labels[indices], [*map(str, range(size))], hospitals)
         pair = [models[seed % len(models)].logits, models[(seed + 1) % len(models)].logits]
         outcomes = [*simulated(population, test, indices, pair), released(population, test, indices, pair[0], seed)]
-        for name, estimate, truth in outcomes:
+        for name, estimate, truth in (*outcomes, *baseline(recording, seed)):
             errors[name].append(np.subtract(estimate, truth))
     rows = {}
     for name, draws in errors.items():
         values, lows, highs = np.transpose(draws)
         width = np.mean(highs - lows) / (3.92 * values.std())
-        rows[name] = [f"{np.mean((lows <= 0) & (highs >= 0)):.1%}", f"{100 * values.mean():+.2f}", f"{width:.2f}"]
-    print_table(f"{arguments.draws} test sets", ("Coverage", "Bias, points", "Width / required width"), rows)
+        rows[name] = [
+            str(len(draws)),
+            f"{np.mean((lows <= 0) & (highs >= 0)):.1%}",
+            f"{100 * values.mean():+.2f}",
+            f"{width:.2f}",
+        ]
+    print_table("95% intervals", ("Test sets", "Coverage", "Bias, points", "Width / required width"), rows)
 
 
 def class_pairs(samples: Samples, logits: FloatArray, label: int) -> np.ndarray:
@@ -86,6 +100,32 @@ def released(population: Samples, test: Samples, indices: list[int], logits: Flo
         if scores.has_enough_patients
     ]
     return "release", stratified_auroc(*classes) or [np.nan] * 3, float(np.mean(truths))
+
+
+def baseline(recording: Recording, seed: int) -> Iterator[Outcome]:
+    """Compare a shared model with a hospital's own, as its agent does. A draw with a single class gives nothing."""
+    population = recording.test
+    turn, position = divmod(seed, len(population.hospital_names))
+    hospital = population.hospital_names[position]
+    pair = [[*recording.shared.values()][turn % len(recording.shared)], recording.alone[hospital]]
+    indices = np.random.default_rng(seed).choice(np.flatnonzero(population.is_at(hospital)), MIN_BASELINE_PATIENTS)
+    labels, noise = population.labels[indices], ScoreNoise(seed)
+    release, own_logits = (logits[indices] for logits in pair)
+    counts = evaluate_logits(labels, release, min_patients=MIN_CLASS_PATIENTS, noise=noise)
+    is_reported = counts.confusion.any(axis=1)
+    is_counted = is_reported | (counts.rare_classes is not None)
+    samples = ReportedSamples(
+        population.classes, keep_classes(labels, is_counted), [""] * len(labels), shared=is_reported, noise=noise
+    )
+    result = compare_with_own_model(PatientEvaluation(counts, people=len(labels)), samples, release, own_logits)
+    if result is None or counts.scores is None:
+        return
+    ranked = np.flatnonzero(counts.scores.sum(axis=2).min(axis=1) >= MIN_AUROC_PATIENTS)
+    truths = [
+        np.mean([np.divide(*class_pairs(population, logits, label)[:, position]) for label in ranked])
+        for logits in pair
+    ]
+    yield "baseline, paired difference", np.divide(result[1:], 100).tolist(), float(truths[0] - truths[1])
 
 
 if __name__ == "__main__":
