@@ -100,7 +100,7 @@ def without_baseline(release: ReleaseInfo, rows: Sequence[BaselineRow]) -> list[
 
 
 def class_at_hospital(results: HospitalClassResults) -> Results:
-    """Return the figures of one class at one hospital. There can be too many for `ReleaseResults` to compute them all."""
+    """Return the figures of one class at one hospital. There can be too many for `ReleaseResults` to hold them all."""
     positives, negatives = results["patients"] or 0, results["others"]
     figures = proportion(MERGED, SENSITIVITY, results["recognised"], positives, "")
     figures += _aurocs(results)
