@@ -60,13 +60,17 @@ def init(
 def add_hospital(
     hospital: Annotated[str, typer.Argument(metavar="NAME[=IMAGES]", help="The hospital, as for `init --hospital`.")],
     kit: Annotated[Path, typer.Option(help="The start kit's folder.")] = Path("study"),
+    external: Annotated[
+        bool, typer.Option("--external", help="For external validation: it evaluates models, and never trains.")
+    ] = False,
 ) -> None:
     """Add a later hospital's folder to a start kit."""
     from aggregator.embedded.start_kit import add_to_kit
 
-    name, record = add_to_kit(kit, hospital)
+    name, record = add_to_kit(kit, hospital, is_external=external)
     _print_hospitals(kit, [name], is_trial=record.is_trial)
-    typer.echo(f"so that updates wait for {name}, add it to expectedMembers in the aggregator's policy.yaml")
+    if not external:
+        typer.echo(f"so that updates wait for {name}, add it to expectedMembers in the aggregator's policy.yaml")
 
 
 def _print_hospitals(kit: Path, names: list[str], *, is_trial: bool) -> None:

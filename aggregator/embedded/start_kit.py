@@ -163,8 +163,12 @@ def write_start_kit(
     return [*images_by_hospital]
 
 
-def add_to_kit(folder: Path, hospital: str) -> tuple[str, KitRecord]:
-    """Write the folder of a later hospital, given as NAME or NAME=IMAGES. Return its name, and the kit's record."""
+def add_to_kit(folder: Path, hospital: str, *, is_external: bool) -> tuple[str, KitRecord]:
+    """Write the folder of a later hospital, given as NAME or NAME=IMAGES. Return its name, and the kit's record.
+
+    Args:
+        is_external: the hospital only evaluates, on all its patients.
+    """
     record = KitRecord.read(folder / CERTS)
     if record is None:
         raise UsageError(
@@ -176,7 +180,8 @@ def add_to_kit(folder: Path, hospital: str) -> tuple[str, KitRecord]:
         raise UsageError(f"the kit already has a folder {name!r}", remedy="give that hospital another name")
     if record.is_trial:
         issue_hospital(folder / CERTS, name)
-    StartKit(folder, folder / CERTS, record.is_trial).write_hospital(name, record.address, images)
+    settings = {"training": {"enabled": False}} if is_external else {}
+    StartKit(folder, folder / CERTS, record.is_trial).write_hospital(name, record.address, images, **settings)
     return name, record
 
 

@@ -17,6 +17,7 @@ from datavector_trials.demo.images.lesions import LABELS
 from devcluster.pages import blocks, page, section, steps, without_numbers
 from devcluster.ports import free_port
 from tests.conftest import build_shared
+from tests.datavector.release.pages.exported_tables import read_rows
 from tests.datavector.training.dinov2 import ARCHITECTURE
 from tests.files.lesions import synthesise
 from tests.integration.conftest import POLICY, draw_images
@@ -226,6 +227,12 @@ def test_study_leads_from_manifests_to_a_served_model_a_decision_and_an_erasure(
     assert_samples_are_printed(erasure, reader)
     assert "the patient is erased" in reader.type("datavector patient show p17 --config study/north/agent.toml")
     assert "store is saved as of" in reader.type("datavector backup --store study/aggregator/store --to backup")
+
+    reader.type("cp reference.csv west.csv")
+    assert [*reader.follow(page("docs/report-a-study.md"))] == []
+    roles = {row["hospital"]: row["role"] for row in read_rows(reader.folder / "paper/hospitals.csv") if row["role"]}
+    assert roles == dict.fromkeys(("east", "north", "south"), "contributor")
+    reader.type('cat study/aggregator/store/releases/study/MODEL_CARD.md  # repeat until it says "validation: west"')
 
 
 def write_study_manifests(folder) -> None:

@@ -1,6 +1,7 @@
 """`datavector init` and `add-hospital`. tests/integration/test_guides.py runs a whole study from a kit."""
 
 import shutil
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -188,6 +189,13 @@ def test_later_hospital_gets_the_folder_and_the_address_of_the_first(init, optio
     printed = run("certs", "sign", "west/west.csr", "--hospital", "west", "--ca-dir", "study/certs")
     assert yaml.safe_load(Path("study/certs/west.yaml").read_text())["aggregator"] == "merge.example.org:9443"
     assert "guessed" not in printed
+
+
+@pytest.mark.parametrize("options", [(), ("--trial",)], ids=["real", "trial"])
+def test_external_hospital_does_not_train_and_is_not_waited_for(init, options):
+    init(*options, "--hospital", "north", "--hospital", "south")
+    assert "expectedMembers" not in run("add-hospital", "east", "--external")
+    assert tomllib.loads(Path("study/east/agent.toml").read_text())["training"] == {"enabled": False}
 
 
 @pytest.mark.parametrize(
