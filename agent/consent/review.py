@@ -36,6 +36,7 @@ from datavector.data.linked_patients import without_leaks
 from datavector.errors import DataError
 from datavector.labels import Classes
 from datavector.utils.console import format_count, format_list
+from datavector.utils.cpu_memory import collecting_rarely
 from datavector.utils.names import display_name, normalize_name
 from datavector.utils.paths import exists, is_dir
 
@@ -175,6 +176,7 @@ class Review:
         return ""
 
 
+@collecting_rarely()
 def review_images(
     state: StateFolder,
     data: Data,

@@ -38,6 +38,7 @@ from datavector.utils.cpu_memory import available_cores
 from datavector.utils.fs import atomic_write
 from datavector.utils.paths import glob
 
+VERSION = metadata.version("datavector")
 BATCH_FILES = 64  # a stop signal takes effect between batches
 SAVE_SECONDS = 60  # how much hashing a killed process loses
 RENDERING_LENGTH = 8  # hexadecimal digits; only the versions of one image must differ in them
@@ -100,9 +101,8 @@ class KnownFiles:
         if record.format == "datavector-files/1":
             digests = {key: (stamp, file._replace(orientation=None)) for key, (stamp, file) in record.digests.items()}
             record = _Record(digests=digests)
-        version = metadata.version("datavector")
-        if record.version != version:
-            record = _Record(version=version, digests=record.digests)
+        if record.version != VERSION:
+            record = _Record(version=VERSION, digests=record.digests)
         return cls(record, None if read_only else path)
 
     def serving_headers(self) -> AbstractContextManager[None]:

@@ -1,14 +1,16 @@
 """CPU and memory available to this process, respecting cgroup limits, and a thread pool of matching size."""
 
+import gc
 import math
 import os
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 CGROUP_ROOT = Path("/sys/fs/cgroup")
 MAX_THREADS = 4  # in the pool of `thread_map`
+RARE_COLLECTION_THRESHOLD = 50_000  # new objects between two garbage collections; Python's default is 2,000
 
 
 def available_cores() -> int:
@@ -94,3 +96,17 @@ def thread_map[Item, Result](function: Callable[[Item], Result], items: Iterable
             yield from pool.map(function, items)
         finally:
             pool.shutdown(wait=True, cancel_futures=True)
+
+
+@contextmanager
+def collecting_rarely() -> Iterator[None]:
+    """Run the garbage collector less often, for work that builds many objects and keeps them.
+
+    Each full collection also visits all of torch's objects. The collector stays on, so that garbage stays bounded.
+    """
+    thresholds = gc.get_threshold()
+    gc.set_threshold(RARE_COLLECTION_THRESHOLD)
+    try:
+        yield
+    finally:
+        gc.set_threshold(*thresholds)
