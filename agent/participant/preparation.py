@@ -146,6 +146,9 @@ def adopt_images(agent: Agent, base: BaseModelFolder, policy: PolicyInfo, *, sca
         if reason and isinstance(review.roster.state, TrainingBegun):
             logger.warning("the training starts from the beginning, because %s", reason)
         guard.draw_up_roster(review, choice.new_roster, choice.inputs.images)
+    # A start that trains nothing decodes nothing.
+    for split, count in choice.inputs.images.count_corrupt(base.input, agent.state.images).items():
+        agent.metrics.corrupt_images.labels(split).set(count)
     return choice.inputs, choice.summary
 
 

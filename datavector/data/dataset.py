@@ -43,6 +43,8 @@ if TYPE_CHECKING:
 
     from datavector.data.image_identity import KnownFiles
 
+SPLITS = ("train", "val", "test")
+
 
 @dataclass(frozen=True)
 class ImageDataset:
@@ -316,6 +318,12 @@ class ImageDataset:
             path.stat().st_size for path in entries.unused_files(splits)
         )
 
+    def count_corrupt(self, input: Input, cache: Path) -> dict[str, int]:
+        """Return for each split how many images are known to be corrupt, without decoding any."""
+        from datavector.data.decoded_cache import DecodedCache
+
+        return dict(zip(SPLITS, map(DecodedCache(cache, input).count_failures, self._keys_per_split()), strict=True))
+
     def prune_cache(self, input: Input, cache: Path) -> None:
         """Delete from `cache` the pixels of all images but the identified ones in this dataset's splits."""
         from datavector.data.decoded_cache import DecodedCache
@@ -325,7 +333,7 @@ class ImageDataset:
     def _keys_per_split(self) -> Sequence[Sequence[str]]:
         return [
             [image.key for record in self.subset(split) for image in record.ids or len(record.image_refs) * [ImageId()]]
-            for split in ("train", "val", "test")
+            for split in SPLITS
         ]
 
 

@@ -186,6 +186,11 @@ class DecodedCache:
         known = self._rows().keys() | self._failures().keys()
         return self._row_bytes * sum(key not in known for key in keys)
 
+    def count_failures(self, keys: Iterable[str]) -> int:
+        """Return how many of these images are unidentified, or have failed to decode."""
+        failures = self._failures()
+        return sum(not key or key in failures for key in keys)
+
     def unused_files(self, splits: Sequence[Sequence[str]]) -> list[Path]:
         """List the files without which no image of these lists of keys would have to be decoded or copied again."""
         rows = self._rows()

@@ -13,6 +13,7 @@ import pytest
 
 from agent.consent.changed_settings import describe_changed_settings
 from agent.data.dataset_check import run_check
+from agent.metrics import Metrics
 from agent.participant.preparation import adopt_images, preview_images
 from agent.runtime import Agent
 from agent.settings import Data
@@ -108,7 +109,7 @@ def preflight(settings, base):
 
 
 def agent(settings, base):
-    return adopt_images(Agent(settings, None, None), base, PolicyInfo(), scans=False)[0].images
+    return adopt_images(Agent(settings, None, Metrics()), base, PolicyInfo(), scans=False)[0].images
 
 
 def simulate(settings, base):

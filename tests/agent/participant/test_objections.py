@@ -352,3 +352,14 @@ def test_objection_is_remembered_while_a_vanished_consent_entry_stops_the_agent(
             north.run_once()
     catalogue = read_catalogue(north.agent.state)
     assert (len(catalogue.objections), len(catalogue.roster.samples)) == (1, len(north.files) - 1)
+
+
+def test_corrupt_images_are_counted_after_a_start_that_trains_nothing(consenting, trainings):
+    north = consenting("north")
+    north.files[0].write_bytes(north.files[0].read_bytes()[:200])
+    north.write_manifest()
+    for _ in range(2):
+        north.run_once()
+        value = north.agent.metrics.registry.get_sample_value
+        counts = [value("datavector_agent_corrupt_images", {"split": split}) for split in ("train", "val", "test")]
+        assert (sorted(counts), len(trainings)) == ([0, 0, 1], 1)
