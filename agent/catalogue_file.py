@@ -6,12 +6,13 @@ file is a consistent backup, also while the agent runs.
 Tests: tests/agent/catalogue/test_file.py.
 """
 
+import json
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import lru_cache
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from agent import migrations
 from agent.catalogue.database import DAMAGE, deserialize, serialize
@@ -26,7 +27,7 @@ from datavector.data import ImageDataset
 from datavector.data.image_identity import KnownFiles
 from datavector.errors import DataVectorError
 from datavector.utils.disk_reserve import RESERVE_BYTES, ensure_reserve, with_reserve
-from datavector.utils.fs import atomic_write, locked
+from datavector.utils.fs import atomic_write, locked, write_json
 from datavector.utils.paths import exists
 
 
@@ -77,12 +78,29 @@ def read_catalogue(state: StateFolder) -> Catalogue:
         CatalogueLost
     """
     catalogue = migrations.import_records(state) if migrations.has_old_records(state) else _read(state)
-    if len(state.ledger.entries()) < catalogue.history.ledger_entries:
+    if _has_lost_entries(state, catalogue):
         catalogue.add_gap(Gap.LOST_UPLOADS)
+    if catalogue.redact(data := _read_data_settings(state)) == catalogue.roster.data:
+        catalogue.roster = catalogue.roster._replace(data=data)
     # A catalogue that was restored alone may be older than the rest of the folder.
     if catalogue.roster.vector and state.read_announcement().sha256 not in ("", catalogue.roster.vector):
         catalogue.roster = Roster(data=catalogue.roster.data)
     return catalogue
+
+
+def _has_lost_entries(state: StateFolder, catalogue: Catalogue) -> bool:
+    return len(state.ledger.entries()) < catalogue.history.ledger_entries
+
+
+def _read_data_settings(state: StateFolder) -> dict[str, Any]:
+    try:
+        return {**json.loads(state.data_settings.read_bytes())}
+    except OSError, ValueError, TypeError:  # the next consent check writes them again
+        return {}
+
+
+def _has_unsaved_settings(state: StateFolder, catalogue: Catalogue) -> bool:
+    return "path" in catalogue.roster.data and catalogue.roster.data != _read_data_settings(state)
 
 
 def read_history(state: StateFolder) -> History:
@@ -132,6 +150,8 @@ def write_catalogue(state: StateFolder, catalogue: Catalogue) -> None:
     """Replace the file. The caller has held the lock since it read the catalogue."""
     catalogue.note(ledger_entries=len(state.ledger.entries()))
     content = serialize(catalogue)
+    if _has_unsaved_settings(state, catalogue):
+        write_json(state.data_settings, catalogue.roster.data, mode=0o600)
     with atomic_write(state.catalogue, mode=0o600) as file:
         file.write(content)
         if os.geteuid() == 0:  # a command that root has run must not lock the agent out
@@ -153,7 +173,7 @@ def editing_catalogue(state: StateFolder) -> Iterator[Catalogue]:
         catalogue = read_catalogue(state)
         before = catalogue.copy()
         yield catalogue
-        if catalogue != before:
+        if catalogue != before or _has_unsaved_settings(state, catalogue):
             write_catalogue(state, catalogue)
             reserve_space(state)
 

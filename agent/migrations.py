@@ -64,9 +64,10 @@ def migrate(state: StateFolder) -> None:
         if not (_has_format(state, 2) or _has_format(state, 3)):
             _upgrade_to_0_23(state)
         if has_old_records(state):
-            content = serialize(import_records(state))
+            catalogue = import_records(state)
+            write_json(state.data_settings, catalogue.roster.data, mode=0o600)
             with atomic_write(state.catalogue, mode=0o600) as file:
-                file.write(content)
+                file.write(serialize(catalogue))
         write_json(state.root / MARKER_FILE, MARKER)
 
 

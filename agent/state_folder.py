@@ -11,6 +11,7 @@ test-part               the fraction of patients that the hospital holds out to 
 catalogue.sqlite        the images and patients, with their splits, uses, objections and exclusions: see agent.catalogue
 new-catalogue           made by a person, to give up a lost catalogue
 files.json              the digests and DICOM headers of the listed files, so that they are not read again
+data.json               the settings `data` of the last consent check, of which the catalogue has only a digest
 restarts                how many trainings in a row exclusions have ended
 answers.json            which evaluation reports were sent before the last exclusion of an image
 uses-manifest           exists once the images were read through a manifest
@@ -64,7 +65,7 @@ BACKUP_FILES = (
 OLD_RECORDS = ("roster.json", "taught.json", "patients.json")  # up to 0.23; an older backup has the last two
 OWN_MODEL_FILE = "own-{}.safetensors"
 # These may precede the first start: a server or a `patient` command may have run earlier.
-UNCLAIMED_FILES = (*BACKUP_FILES, *OLD_RECORDS, PERSONALISED_FOLDER, "patients.lock", "new-catalogue")
+UNCLAIMED_FILES = (*BACKUP_FILES, *OLD_RECORDS, PERSONALISED_FOLDER, "patients.lock", "new-catalogue", "data.json")
 
 
 class StateFolder:
@@ -85,6 +86,7 @@ class StateFolder:
         self.catalogue_lock = root / "patients.lock"
         self.new_catalogue_marker = root / "new-catalogue"
         self.known_files = root / "files.json"
+        self.data_settings = root / "data.json"
         self.restarts = root / "restarts"
         self.answers = root / "answers.json"
         self.manifest_marker = root / "uses-manifest"

@@ -33,7 +33,7 @@ DAMAGE = (sqlite3.Error, ValueError, MemoryError)  # `deserialize` raises the la
 def serialize(catalogue: Catalogue) -> bytes:
     tables: dict[type, Iterable[object]] = {
         History: [catalogue.history],
-        Roster: [catalogue.roster._replace(samples=())],
+        Roster: [catalogue.roster._replace(samples=(), data=catalogue.redact(catalogue.roster.data))],
         Sample: catalogue.roster.samples,
         Image: catalogue.images,
         Alias: catalogue.aliases.values(),

@@ -60,7 +60,8 @@ class Roster(NamedTuple):
         samples: in training order, because a checkpoint can be resumed only with the same order.
         base: the digest of the base model; "" if no roster has been drawn up yet.
         settings: a digest of the settings that affect the trained vector.
-        data: the settings `data`, so that other commands can check consent in the same way.
+        data: the settings `data`, so that other commands can check consent in the same way. They may name patients
+            and paths, so they are stored beside the catalogue. If that file is lost, this is `Catalogue.redact`'s part.
         training_size, training_classes: of the training split when it was drawn up, without suppressed classes.
         unread: the pixels of the images that the training from the base model could not read. They stay unused.
         unknown_files: a digest of each new or rewritten file that could not be read.

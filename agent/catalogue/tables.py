@@ -7,12 +7,13 @@ Tests: tests/agent/catalogue/test_file.py, tests/agent/participant/test_patient_
 """
 
 import hashlib
+import json
 import secrets
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Set
 from dataclasses import dataclass, field, replace
 from enum import IntEnum, StrEnum
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from agent.catalogue.roster import Roster
 from datavector.data import ImageRecord
@@ -218,6 +219,13 @@ class Catalogue:
         """Return the keyed digest of a text; "" for an empty one."""
         content = text.encode(errors="surrogateescape")
         return text and hashlib.blake2b(content, key=self.history.key.encode(), digest_size=DIGEST_BYTES).hexdigest()
+
+    def redact(self, data: Mapping[str, Any]) -> dict[str, Any]:
+        """Return what the file has of the settings `data`: their digest, and which columns no setting may drop."""
+        if "path" not in data:  # there are none, or they are redacted already
+            return {**data}
+        columns = {setting: sorted(data[setting]) for setting in ("consent", "filter") if setting in data}
+        return columns | {"digest": self.digest(json.dumps(data, sort_keys=True))}
 
     def note(self, **changes: object) -> None:
         """Change fields of the history."""

@@ -27,7 +27,7 @@ def describe_changed_settings(settings: AgentSettings, classes: Classes) -> str:
     data = settings.require_data()
     state = StateFolder(settings.state)
     roster = read_catalogue(state).roster
-    if not roster.data:
+    if "path" not in roster.data:
         return ""
     earlier = {name: getattr(migrations.upgrade_settings(roster.data), name) for name in ROW_SETTINGS}
     now = data.model_dump(mode="json", exclude_defaults=True)

@@ -53,9 +53,9 @@ def show_patients(settings: AgentSettings, patients: Sequence[str], *, as_json: 
 def _record_aliases(lookup: PatientLookup) -> None:
     """Save that an ID has another patient's images, since their rows may be gone before the agent looks."""
     state = lookup.state
-    review = lookup.listing.review
+    review, redact = lookup.listing.review, lookup.catalogue.redact
     # Looking must neither close the way back to an earlier version, nor record data that are not the agent's.
-    if has_old_records(state) or not review or review.roster.data != review.catalogue.roster.data:
+    if has_old_records(state) or not review or redact(review.roster.data) != redact(review.catalogue.roster.data):
         return
     try:
         with locked_catalogue(state):

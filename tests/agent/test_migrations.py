@@ -113,6 +113,7 @@ def test_migration_erases_only_heads_class_counts_and_spooled_work_wherever_it_i
             after = contents(state)
             assert json.loads(after[MARKER_FILE]) == MARKER
             assert after.pop(state.catalogue.name)
+            assert after.pop(state.data_settings.name)
             assert after | {MARKER_FILE: b""} == kept
 
 

@@ -1,5 +1,6 @@
 """The catalogue's file, and what the agent does without it."""
 
+import json
 import sqlite3
 from contextlib import closing
 
@@ -29,6 +30,35 @@ def test_file_is_a_private_database_without_ids(state):
         assert database.execute("SELECT count(*) FROM image JOIN alias USING (id)").fetchone() == (19,)
     assert b"patient1" not in state.catalogue.read_bytes()
     assert state.catalogue.stat().st_mode & 0o777 == 0o600
+
+
+DATA = {"path": "/exports/ward-7/manifest.csv", "select": {"doctor": "Okafor"}, "consent": {"research": "agreed"}}
+
+
+def has_setting_values(state) -> bool:
+    return any(text in state.catalogue.read_bytes() for text in (b"ward-7", b"Okafor", b"agreed"))
+
+
+def test_settings_are_stored_beside_the_catalogue_and_a_backup_keeps_the_consent_columns(state):
+    with editing_catalogue(state) as catalogue:
+        catalogue.roster = catalogue.roster._replace(data=DATA)
+    assert (read_catalogue(state).roster.data, has_setting_values(state)) == (DATA, False)
+    assert state.data_settings.stat().st_mode & 0o777 == 0o600
+    for content in ("", "[1]", json.dumps(DATA | {"consent": {}})):
+        state.data_settings.write_text(content)
+        record_lost_uploads(state)
+        assert read_catalogue(state).roster.data == {
+            "consent": ["research"],
+            "digest": catalogue.redact(DATA)["digest"],
+        }
+
+
+def test_settings_in_an_earlier_catalogue_are_moved_out_by_its_next_transaction(state):
+    with closing(sqlite3.connect(state.catalogue, autocommit=True)) as database:
+        database.execute("UPDATE roster SET data = ?", [json.dumps(DATA)])
+    with editing_catalogue(state) as catalogue:
+        assert catalogue.roster.data == DATA
+    assert (read_catalogue(state), has_setting_values(state)) == (catalogue, False)
 
 
 def test_backup_that_has_begun_is_not_changed_by_a_transaction(state):
