@@ -173,7 +173,8 @@ def editing_catalogue(state: StateFolder) -> Iterator[Catalogue]:
         catalogue = read_catalogue(state)
         before = catalogue.copy()
         yield catalogue
-        if catalogue != before or _has_unsaved_settings(state, catalogue):
+        # The loss of entries must be stored before the ledger has grown again.
+        if catalogue != before or _has_lost_entries(state, catalogue) or _has_unsaved_settings(state, catalogue):
             write_catalogue(state, catalogue)
             reserve_space(state)
 

@@ -6,6 +6,7 @@ from contextlib import closing
 
 import pytest
 
+from agent.catalogue.tables import Gap
 from agent.catalogue_file import CatalogueLost, editing_catalogue, read_catalogue, read_history, record_lost_uploads
 from agent.migrations import migrate
 from agent.state_folder import StateFolder
@@ -59,6 +60,23 @@ def test_settings_in_an_earlier_catalogue_are_moved_out_by_its_next_transaction(
     with editing_catalogue(state) as catalogue:
         assert catalogue.roster.data == DATA
     assert (read_catalogue(state), has_setting_values(state)) == (catalogue, False)
+
+
+def test_lost_ledger_entries_are_still_known_after_the_ledger_has_grown(state):
+    backup = state.ledger.path.read_bytes()
+
+    def upload(sha256):
+        with state.ledger.sending(EntryKind.VECTOR, to="aggregator", base="base", sha256=sha256):
+            pass
+
+    upload("1" * 64)
+    with editing_catalogue(state) as catalogue:
+        catalogue.note(delivered="1" * 64)
+    state.ledger.path.write_bytes(backup)
+    state = StateFolder(state.root)
+    record_lost_uploads(state)
+    upload("2" * 64)
+    assert read_history(state).gaps == {Gap.LOST_UPLOADS}
 
 
 def test_backup_that_has_begun_is_not_changed_by_a_transaction(state):
