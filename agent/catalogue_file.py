@@ -20,7 +20,7 @@ from agent.catalogue.export import Export, Person
 from agent.catalogue.objections import Bar, bar_people, update_objections, without_barred
 from agent.catalogue.roles import may_be_recompressed
 from agent.catalogue.roster import Roster
-from agent.catalogue.tables import Catalogue, Gap, History
+from agent.catalogue.tables import Catalogue, Cell, Gap, History
 from agent.state_folder import StateFolder
 from agent.transport.erasure_request import ErasureRequest, read_erasures
 from datavector.data import ImageDataset
@@ -64,6 +64,21 @@ def update_catalogue(
     update_objections(export)
     bars = bar_people(export)
     return Inventory(export, without_barred(listed, bars), bars)
+
+
+def remember_objections(state: StateFolder, refused: ImageDataset, files: KnownFiles, folder: Path) -> None:
+    """Update the catalogue with an export that the index has refused, but only if it states a new objection."""
+
+    def objecting_cells(catalogue: Catalogue) -> set[tuple[int, Cell]]:
+        objections = catalogue.objections
+        return {(patient, cell) for item in objections for patient in item.patients for cell, _ in item.cells}
+
+    with locked_catalogue(state):
+        catalogue = read_catalogue(state)
+        earlier = objecting_cells(catalogue)
+        update_catalogue(state, catalogue, refused, files, folder)
+        if objecting_cells(catalogue) - earlier:
+            write_catalogue(state, catalogue)
 
 
 def is_history_whole(export: Export) -> bool:

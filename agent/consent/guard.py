@@ -241,21 +241,14 @@ class ConsentGuard:
         """
         review = self._look_twice()
         self._apply(review)
-        if review.read_error:
-            raise review.read_error
-        review.current.require_usable()
-        return review
+        return review.usable()
 
     def preview(self) -> Review:
         """Find the excluded images, as `check` does, but read the data only once and change no file.
 
         That makes it safe to call while another agent process is using the state folder.
         """
-        review = self._look(read_only=True)
-        if review.read_error:
-            raise review.read_error
-        review.current.require_usable()
-        return review
+        return self._look(read_only=True).usable()
 
     def draw_up_roster(self, review: Review, listed: ImageDataset, assigned: ImageDataset) -> None:
         """Replace the roster.
@@ -424,9 +417,9 @@ def may_write_spooled_work(settings: AgentSettings) -> bool:
         settings.require_known()
         catalogue = read_catalogue(state)
         roster = catalogue.roster
-        if removed := migrations.find_removed_settings(roster.data):
+        if "path" in roster.data and (removed := migrations.find_removed_settings(roster.data)):
             reason = f"their images were chosen by data.{removed[0]}, which no longer exists"
-        elif roster.base:
+        elif roster.base and "path" in roster.data:
             base = BaseModelFolder.load(state.base(roster.base))
             sources = [migrations.upgrade_settings(roster.data)]
             if settings.data and describe_data(settings.data) != roster.data:

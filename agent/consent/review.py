@@ -18,7 +18,7 @@ from agent.catalogue.roster import TRAINING_SPLITS, Roster, Sample
 from agent.catalogue.roster_state import Abandoned, Outdated, Untrained, after_check
 from agent.catalogue.samples import Listing, Matching, follow, list_records, match_samples
 from agent.catalogue.tables import Catalogue, Role
-from agent.catalogue_file import Inventory, editing_catalogue, read_catalogue, update_catalogue
+from agent.catalogue_file import Inventory, editing_catalogue, read_catalogue, remember_objections, update_catalogue
 from agent.consent.errors import ConsentUnknown
 from agent.consent.mounts import require_current_mounts
 from agent.consent.unreadable_files import (
@@ -30,11 +30,19 @@ from agent.consent.unreadable_files import (
 from agent.settings import Data
 from agent.state_folder import StateFolder
 from datavector.artifacts.base_model import BaseModelFolder, Input
-from datavector.data import MANIFEST_FILE, ImageDataset, ImageRecord, SkipNote, WarningNote, is_image_folder
-from datavector.data.image_identity import MAX_EXPORTS, DigestFiles, KnownFiles, short_digest
+from datavector.data import (
+    MANIFEST_FILE,
+    ImageDataset,
+    ImageRecord,
+    ManifestOptions,
+    SkipNote,
+    WarningNote,
+    is_image_folder,
+)
+from datavector.data.image_identity import MAX_EXPORTS, KnownFiles, short_digest
+from datavector.data.index.rows import Consent, IndexRow, in_use
 from datavector.data.linked_patients import without_leaks
 from datavector.errors import DataError
-from datavector.labels import Classes
 from datavector.utils.console import format_count, format_list
 from datavector.utils.cpu_memory import collecting_rarely
 from datavector.utils.names import display_name, normalize_name
@@ -150,6 +158,13 @@ class Review:
         has_new_edits = any(pair.before.images != pair.after.images for pair in self.pairs)
         return bool(self.removals) or has_new_edits
 
+    def usable(self) -> Review:
+        """Return this review, unless something stops the agent from using its images."""
+        if self.read_error:
+            raise self.read_error
+        self.current.require_usable()
+        return self
+
     def loss(self, images: ImageDataset) -> ConsentUnknown | None:
         """Return an error if the training split of `images` has shrunk so much that a drive may be unmounted.
 
@@ -202,9 +217,22 @@ def review_images(
     _require_moved_filter(earlier, data)
     dropped = _find_dropped_consent(earlier, data)
     files = KnownFiles.load(state.known_files, read_only=read_only)
-    with files.serving_headers():
-        digest_files = partial(files.digest_files, input=base.input, on_batch=on_batch)
-        listed = read_index(state, data, base.classes, digest_files=digest_files, skips_consent=bool(dropped))
+    rows = list[IndexRow]()
+    options = replace(
+        data.manifest_options(base.classes),
+        digest_files=partial(files.digest_files, input=base.input, on_batch=on_batch),
+        defers_fault=True,
+        allows_unread_consent=bool(dropped),
+        on_rows=rows.extend,
+    )
+    try:
+        with files.serving_headers():
+            listed = read_index(state, data, options)
+    except ConsentUnknown:
+        if not read_only and any(row.consent is Consent.OBJECTS for row in rows):
+            refused = ImageDataset([row.record for row in in_use(rows)], rows=rows)
+            remember_objections(state, refused.identified(base.input, files, on_batch), files, data.folder)
+        raise
     if dropped:  # raised only after the other columns' objections are stored, and their images deleted
         listed = replace(listed, fault=dropped)
     listed = listed.identified(base.input, files, on_batch)
@@ -371,21 +399,8 @@ def find_loss(before: int, now: int, lost_classes: Sequence[str], unit: str) -> 
     )
 
 
-def read_index(
-    state: StateFolder, data: Data, classes: Classes, *, digest_files: DigestFiles, skips_consent: bool = False
-) -> ImageDataset:
-    """Index the images that the settings in `data` allow. Raise ConsentUnknown if the data cannot be indexed.
-
-    Args:
-        digest_files: computes pixel digests, which are needed to find duplicates of objecting patients' images.
-        skips_consent: whether a column for consent may be unread. The images must then not be used.
-    """
-    options = replace(
-        data.manifest_options(classes),
-        digest_files=digest_files,
-        defers_fault=True,
-        allows_unread_consent=skips_consent,
-    )
+def read_index(state: StateFolder, data: Data, options: ManifestOptions) -> ImageDataset:
+    """Index the images that the settings in `data` allow. Raise ConsentUnknown if the data cannot be indexed."""
     try:
         if not (exists(state.manifest_marker) and is_dir(data.path)):
             return ImageDataset.read(data.path, options)

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass, field
 from functools import cache, partial
 from pathlib import Path
-from typing import Final, Literal, NamedTuple
+from typing import Any, Final, Literal, NamedTuple
 
 from datavector.errors import DataError, UsageError
 from datavector.labels import LABEL_SEPARATOR, NEGATIVE_PREFIX, UNNAMED_CLASSES, Classes, multilabel_classes
@@ -166,6 +166,8 @@ class ManifestOptions:
             then not be used, but an agent can still delete what objections and erasures exclude.
         digest_files: a `KnownFiles.digest_files` that remembers, so that the search for copies reads no file twice.
         allows_unread_consent: only for counting and deleting; such images must not be used.
+        on_rows: gets a manifest's rows once their patients and answers are known, and before their files and labels are
+            checked. So an agent can remember the objections of an export that is then refused.
     """
 
     columns: Mapping[str, str] = field(default_factory=dict)
@@ -186,6 +188,7 @@ class ManifestOptions:
     defers_fault: bool = False
     digest_files: DigestFiles | None = None
     allows_unread_consent: bool = False
+    on_rows: Callable[[Sequence[Any]], None] | None = None  # of `IndexRow`s
 
     @property
     def findings(self) -> Sequence[str]:

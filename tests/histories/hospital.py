@@ -182,10 +182,10 @@ def skip_repeated_reading(monkeypatch: pytest.MonkeyPatch) -> None:
     """Parse an unchanged manifest only once, and do not compare pixels. Those would take a third of the time."""
     indexes = {}
 
-    def read_cached_index(state, data, classes, **options):
+    def read_cached_index(state, data, options):
         key = (data.path, data.path.read_bytes())
         if key not in indexes:
-            indexes[key] = read_index(state, data, classes, **options)
+            indexes[key] = read_index(state, data, options)
         return indexes[key]
 
     monkeypatch.setattr("agent.consent.review.read_index", read_cached_index)

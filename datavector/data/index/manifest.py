@@ -49,7 +49,6 @@ from datavector.data.index.row_rules import (
     column_rules,
     is_data,
     judge_rows,
-    reject_unread_consent,
     visible_header,
 )
 from datavector.data.index.spreadsheet import SNIFF_ROWS, CellRows, ErrorCell, Sheet, cell_text, read_sheets
@@ -265,8 +264,6 @@ def _parse_sheet(location: str, root: Path, sheet: Sheet, options: ManifestOptio
         label_format = SingleLabelFormat(columns["label"], classes, options)
     if label_format is None:
         raise _missing_column_error(location, "label", header, numbered_rows, options)
-    if not options.allows_unread_consent:
-        reject_unread_consent(location, header, rules)
     findings = (columns["label"], *label_format.columns) if options.classes.is_multilabel else ()
     data_cells = [(number, cells) for number, cells in cell_rows if number in data_numbers]
     require_complete(location, full_header, data_cells, rules, sheet.delimiter, {*findings} - {""})

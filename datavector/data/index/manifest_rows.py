@@ -23,8 +23,8 @@ from datavector.data.index.locate_files import (
 from datavector.data.index.manifest import SINGLE_LABEL_REMEDY, ManifestSheet, reject_error_cells
 from datavector.data.index.multilabel import NO_FINDING_ALIASES, AddNote, LabelCollector
 from datavector.data.index.patient_ids import find_patient_ids, identify_patients
-from datavector.data.index.refusals import apply_refusals, report_refusals, trace_objectors
-from datavector.data.index.row_rules import TableRow
+from datavector.data.index.refusals import apply_refusals, find_implausible_objection, report_refusals, trace_objectors
+from datavector.data.index.row_rules import TableRow, column_rules, reject_unread_consent
 from datavector.data.index.rows import NO_FILE, IndexRow, Reason, in_use
 from datavector.data.index.spreadsheet import cell_text
 from datavector.data.index.study_dates import Headers, narrow_refusal_to_date, narrow_to_dates, plausible_date_orders
@@ -80,7 +80,16 @@ def list_rows(sheet: ManifestSheet, add_note: AddNote) -> list[IndexRow]:
 
     # 3. Check and label the others. An objector's rows need not be valid: the files may be deleted already.
     problems = _find_problems(sheet, ids, {row.number for row in rows if row.reason is not Reason.OBJECTION})
+    implausible = find_implausible_objection(sheet, rows, accepted)
+    # Only the images show whether an export has given its IDs to other patients.
+    has_most_images = len(accepted) > sum(row.target.problem not in (None, NOT_EXPORTED) for row in sheet.accepted)
+    if sheet.options.on_rows and has_most_images and not (implausible or ROUNDED_ID in problems):
+        sheet.options.on_rows(rows)
+    if not sheet.options.allows_unread_consent:
+        reject_unread_consent(sheet.location, sheet.header, column_rules(sheet.options, sheet.header))
     _read_labels(sheet, in_use(rows), problems, add_note)
+    if implausible:
+        raise implausible
     report_refusals(sheet, rows, accepted, add_note)
     _add_notes(sheet, in_use(rows), headers, add_note)
     return rows

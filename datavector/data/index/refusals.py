@@ -110,8 +110,7 @@ def apply_refusals(sheet: ManifestSheet, rows: Sequence[IndexRow]) -> None:
 def report_refusals(
     sheet: ManifestSheet, rows: Sequence[IndexRow], accepted: Sequence[IndexRow], add_note: AddNote
 ) -> None:
-    """Tell which `accepted` rows the refusals have overridden. Raise DataError if that is all, or too many for one."""
-    _require_plausible(sheet, rows, accepted)
+    """Tell which `accepted` rows the refusals have overridden. Raise DataError if that is all."""
     notes = []
     if overridden := [row for row in accepted if row.reason is Reason.OBJECTION]:
         notes.append(_describe(overridden, "the patient objects in another row"))
@@ -128,7 +127,10 @@ def report_refusals(
         add_note(note)
 
 
-def _require_plausible(sheet: ManifestSheet, rows: Sequence[IndexRow], accepted: Sequence[IndexRow]) -> None:
+def find_implausible_objection(
+    sheet: ManifestSheet, rows: Sequence[IndexRow], accepted: Sequence[IndexRow]
+) -> DataError | None:
+    """Return an error if one objection overrides too many of the `accepted` rows."""
     table = sheet.table
     objectors = [row for row in rows if row.reason is Reason.OBJECTION]
     # Each objection, and each row that would have inherited its yes, stands for an image of its own.
@@ -141,11 +143,12 @@ def _require_plausible(sheet: ManifestSheet, rows: Sequence[IndexRow], accepted:
     total = len(causes) + len(heirs) + sum(table_row.objects for table_row in table.values())
     for number, count in sorted(Counter([*causes.values(), *heirs.values()]).items()):
         if number and count > MAX_OBJECTION_FRACTION * total:
-            raise DataError(
+            return DataError(
                 f"{sheet.location}, row {number}: this objection would exclude {format_count(count, 'image')} of other "
                 "rows, over a fifth of all, so its patient ID may stand for many people",
                 remedy="give each patient an ID of their own; if it is one patient, answer no in all of their rows",
             )
+    return None
 
 
 def _describe(rows: Sequence[IndexRow], reason: str) -> str:

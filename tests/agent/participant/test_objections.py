@@ -18,7 +18,7 @@ from agent.training import retraining
 from aggregator.resources.version import newest_served
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.data import ImageDataset, ImageRecord, parallel_decode
-from datavector.errors import UsageError
+from datavector.errors import DataError, UsageError
 from datavector.wire.causes import Cause
 from tests.agent.participant.test_patient_show import first_in
 
@@ -276,7 +276,7 @@ def test_objection_between_updates_replaces_the_vector_in_the_next_one(consentin
 
 
 def test_refusal_of_a_placeholder_id_erases_nothing(north):
-    north.patients |= {file.read_bytes(): "unknown" for file in north.files[::4]}
+    north.patients |= {file.read_bytes(): "0" for file in north.files[::4]}
     north.write_manifest(north.files[0])
     north.restart(allow_fewer_images=True)
     roster = north.agent.state.catalogue.read_bytes()
@@ -312,6 +312,7 @@ def test_dropped_consent_entry_stops_the_agent_until_its_column_is_ignored(conse
     manifest.write_text(manifest.read_text().replace("consent", "research_ok"))
     north.restart(consent={"research_ok": "yes"})
     north.run_once()
+    north.agent.state.data_settings.unlink()  # as after a restore
     for select in ({}, {"research_ok": "yes"}):
         north.restart(consent={}, select=select)
         with pytest.raises(ConsentUnknown, match=r"'research_ok'.*data\.ignore_columns"):
@@ -352,6 +353,49 @@ def test_objection_is_remembered_while_a_vanished_consent_entry_stops_the_agent(
             north.run_once()
     catalogue = read_catalogue(north.agent.state)
     assert (len(catalogue.objections), len(catalogue.roster.samples)) == (1, len(north.files) - 1)
+
+
+@pytest.mark.parametrize("has_new_ids", [False, True])
+@pytest.mark.parametrize("mistake", ["missing file", "unread column"])
+def test_objection_in_a_refused_export_is_remembered(consenting, mistake, has_new_ids):
+    north = consenting("north")
+    refused, other = north.files[:2]
+    north.patients[other.read_bytes()] = north.patients[refused.read_bytes()]
+    north.write_manifest()
+    north.run_once()
+    roster = read_catalogue(north.agent.state).roster
+    if has_new_ids:  # each gets another patient's
+        north.patients = {image: f"patient{int(name[7:]) + 1}" for image, name in north.patients.items()}
+    north.write_manifest(refused)
+    manifest = north.folder / "manifest.csv"
+    if mistake == "missing file":
+        manifest.write_text(f"{manifest.read_text()}\ngone.png,{other.parent.name},somebody,yes")
+    else:
+        manifest.write_text(manifest.read_text().replace("\n", ",\n").replace("consent,", "consent,opt_out", 1) + ",")
+    with pytest.raises(ConsentUnknown):
+        north.run_once()
+    assert read_catalogue(north.agent.state).roster == roster
+    refused.unlink()
+    north.write_manifest()
+    review = PatientLookup(north.agent.settings).listing.review
+    assert {record.path for record in review.current} == {*north.files} - {other}
+
+
+@pytest.mark.parametrize("mistake", ["no new objection", "rounded IDs", "most files are missing"])
+def test_refused_export_changes_no_patient_without_a_credible_new_objection(consenting, mistake):
+    north = consenting("north")
+    north.write_manifest(north.files[0])
+    north.run_once()
+    before = north.agent.state.catalogue.read_bytes()
+    north.patients = {image: f"{10**14 + number // 2}00" for number, image in enumerate(north.patients)}
+    if mistake != "rounded IDs":
+        north.patients = {image: f"new{number}" for number, image in enumerate(north.patients)}
+    north.write_manifest(north.files[mistake != "no new objection"])
+    for file in north.files[{"no new objection": -1, "rounded IDs": len(north.files)}.get(mistake, 10) :]:
+        file.unlink()
+    with pytest.raises(DataError):
+        north.run_once()
+    assert north.agent.state.catalogue.read_bytes() == before
 
 
 def test_corrupt_images_are_counted_after_a_start_that_trains_nothing(consenting, trainings):
