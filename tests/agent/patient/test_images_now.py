@@ -12,6 +12,7 @@ from PIL import Image
 
 from agent.catalogue.roster_state import Trained
 from agent.catalogue_file import editing_catalogue
+from agent.metrics import Metrics
 from agent.participant.preparation import adopt_images
 from agent.patient.answer import PatientLookup, Verdict
 from agent.patient.show import read_ids, show_patients
@@ -60,7 +61,7 @@ def start_agent(export, base, **data):
     settings = make_agent_settings(export.with_name("state"))
     settings = settings.model_copy(update={"data": Data(path=export, **data)})
     shutil.copytree(base.path, StateFolder(settings.state).base(base.digest))
-    adopt_images(Agent(settings, None, None), base, PolicyInfo(), scans=False)
+    adopt_images(Agent(settings, None, Metrics()), base, PolicyInfo(), scans=False)
     return settings
 
 
