@@ -6,7 +6,8 @@
 - Every other patient is then "not used", or "never seen" if the patient came and went between two checks.
 
 An upload that failed may have arrived, an equal image is the same image, and a read error may or may not keep an image
-out of a task. So the witness accepts "used" for these patients, too.
+out of a task. The catalogue has a use before the ledger does, and a kill may come in between. So the witness accepts
+"used" for these patients, too.
 """
 
 import random
@@ -33,12 +34,14 @@ class Inquiries:
         archive = self._archive
         for scan in archive.scans:
             self._scans[scan.patient].add(scan)
-        self._perhaps_used.update(archive.failing, self._witness.used)
-        for entry in StateFolder(settings.state).ledger.entries():
+        self._perhaps_used.update(archive.failing, self._witness.used, self._witness.begun)
+        entries = StateFolder(settings.state).ledger.entries()
+        for entry in entries:
             sha256 = (entry.payload or {}).get("sha256", entry.sha256)
             self._perhaps_used.update(self._witness.images_by_work.get(sha256, ()))
         has_started = any(not base.suffix for base in settings.state.glob("bases/*"))  # not a partial download
         is_stable = archive.has_stable_ids and has_started and not (archive.is_away or archive.pending)
+        is_stable &= bool(entries) or not self._witness.begun  # a kill before the first entry looks like a lost ledger
         lookup = PatientLookup(settings)
         if archive.failing:  # after an export, even the agent may be unable to tell which images it has
             is_stable &= not any(doubt.startswith("the data cannot be read") for doubt in lookup.answer("p").doubts)

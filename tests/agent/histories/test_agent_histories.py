@@ -18,6 +18,7 @@ import pytest
 from agent.evaluation.evaluator import ReleaseEvaluator
 from agent.metrics import Metrics
 from agent.participant import Loop, Participant
+from agent.patient.answer import PatientLookup, Verdict
 from agent.runtime import Agent, connect, lock_state_folder
 from agent.settings import AgentSettings
 from agent.state_folder import StateFolder
@@ -317,3 +318,16 @@ def test_no_work_of_an_excluded_image_leaves_and_the_agent_recovers(
 ):
     relay = connect(serving.address, "serving", reading=True)
     History(seed, serving, relay, authority, tmp_path, monkeypatch).run()
+
+
+def test_kill_between_the_catalogue_and_the_ledger_counts_as_a_use(serving, authority, tmp_path, monkeypatch):
+    def kill(*_arguments, **_options):
+        raise Killed
+
+    history = History(0, serving, None, authority, tmp_path, monkeypatch)
+    history.events_left = 0
+    monkeypatch.setattr(Ledger, "sending", kill)
+    history.run_agent(sleep=lambda _: True)
+    lookup = PatientLookup(history.settings)
+    verdicts = {lookup.answer(history.archive.pseudonym(scan.patient)).verdict for scan in history.witness.begun}
+    assert (verdicts, lookup.uploads) == ({Verdict.USED}, [])

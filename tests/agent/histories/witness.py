@@ -34,6 +34,7 @@ class Witness:
         images_by_work: what each vector and report has read, by its SHA-256.
         tested_by_report: those of a report's images that its results are about.
         used: the images of all work that has left, and of all personalised fits.
+        begun: those of all work that was about to leave, or to be fitted. A kill may have prevented that.
         checked_patients: those whom a check has found in the data.
         seen_objectors: those whose objections a check has read.
     """
@@ -41,6 +42,7 @@ class Witness:
     def __init__(self, monkeypatch, archive, meanwhile, on_call):
         self.images_by_work = {}
         self.used = set()
+        self.begun = set()
         self.checked_patients = set()
         self.seen_objectors = set()
         self._archive = archive
@@ -63,6 +65,7 @@ class Witness:
             (guard.ConsentGuard, "check", self._check),
             (guard.ConsentGuard, "permit", self._permit),
             (guard.ConsentGuard, "draw_up_roster", self._draw_up_roster),
+            (guard.Permit, "record", self._record),
             (guard.Permit, "require_valid", self._require_valid),
             (Connection, "unary", self._unary),
             (offline_spool, "write_bundle", self._write_bundle),
@@ -135,6 +138,10 @@ class Witness:
         granted = permit(*arguments, **options)
         self._changes_at_permit = self._changes_at_check
         return granted
+
+    def _record(self, record, permit, catalogue, name, uses, vector=None):
+        self.begun |= self.images_by_work.get(name, set()) if vector is None else self._read
+        record(permit, catalogue, name, uses, vector)
 
     def _require_valid(self, require_valid, *arguments):
         try:
