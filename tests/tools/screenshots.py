@@ -40,7 +40,7 @@ def main(demo: Path) -> None:
             serve_page(demo / "sites/aggregator/store", demo / "certs/ca.crt", folder / "serve.log") as url,
             browser(folder / "profile") as tab,
         ):
-            capture(tab, demo / "release/report.html", height=1790).save(DOCS / "report.png", optimize=True)
+            capture(tab, demo / "release/report.html", height=1460).save(DOCS / "report.png", optimize=True)
             capture(tab, url).save(DOCS / "coordinator.png", optimize=True)
 
 
