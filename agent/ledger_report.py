@@ -182,6 +182,8 @@ def _describe_evaluation(report: EvaluationReport, base: BaseModelFolder) -> Ite
             f"This hospital's own model has a mean AUROC of {baseline.auroc}% on the same patients. The release's "
             f"differs by {baseline.difference:+} points (95% interval {baseline.low:+} to {baseline.high:+})."
         )
+    if report.ood_need_percent:
+        yield f"Its images need {report.ood_need_percent}% of the out-of-distribution detector's provisional threshold."
     for group in report.groups:
         yield from _format_histograms(group.scores, base, f"Those of them whose {group.trait} is {group.value}")
 

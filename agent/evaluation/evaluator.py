@@ -22,6 +22,7 @@ from agent.evaluation.baselines import run_baselines
 from agent.evaluation.comparison_tables import write_tables
 from agent.evaluation.distance import EvaluationDeclined, require_near_base
 from agent.evaluation.model_comparison import Comparison
+from agent.evaluation.ood_need import CountingThreshold, hospital_need, score_images
 from agent.evaluation.own_baseline import ReportedSamples, compare_with_own_model
 from agent.identity import Identity
 from agent.releases.judgements import judge
@@ -54,6 +55,7 @@ from datavector.inference.prevalence import Prevalence
 from datavector.labels import UNKNOWN, encode_labels, keep_classes
 from datavector.personalisation.overview import OWN_MODEL, RELEASE
 from datavector.release.graph.ood import OodDetector
+from datavector.release.ood_threshold import BEYOND_LIMITS, PROVISIONAL, is_beyond
 from datavector.training.inference import ModelOutputs, build_on_device, run_inference
 from datavector.utils.names import spell_as
 from datavector.utils.paths import glob
@@ -170,15 +172,18 @@ class ReleaseEvaluator:
             device=self.device,
             block=ood_detector.block if ood_detector else 0,
         )
-        is_ood = self._detect_ood(outputs, images, ood_detector) if ood_detector else None
+        is_ood, counting = None, CountingThreshold(PROVISIONAL)
+        if ood_detector:
+            is_ood, counting = self._detect_ood(poll, outputs, images, ood_detector)
         baselines = run_baselines(
             self.base, self.own_model, images.images, images.case_sizes, self.state.baselines, self.device
         )
         may_compare = self.settings.send_baseline and not Answers(self.state).is_own_model_closed(self.own_vector)
         own_logits = baselines.get(OWN_MODEL) if may_compare else None
         if evaluation := self._evaluate(images, outputs.logits.numpy(), own_logits, is_ood):
-            write_evaluation(report, evaluation)
-        self._write_local_report(poll, images, outputs, baselines, is_ood, partial(self._compute_heatmap, network))
+            write_evaluation(report, replace(evaluation, ood_need=counting.need))
+        explain = partial(self._compute_heatmap, network)
+        self._write_local_report(poll, images, outputs, baselines, is_ood, counting.remark, explain)
         return report
 
     def _load_release(self, poll: PollReply) -> torch.nn.Module:
@@ -213,6 +218,7 @@ class ReleaseEvaluator:
         outputs: ModelOutputs,
         baselines: Mapping[str, FloatArray],
         is_ood: NDArray[np.bool_] | None,
+        ood_remark: str,
         explain: Callable[[NDArray[np.uint8], int], Heatmap],
     ) -> None:
         """Judge the release, and write the HTML page that compares its `outputs` with the `baselines`' logits."""
@@ -232,6 +238,7 @@ class ReleaseEvaluator:
             note="" if self._is_test_set_independent else f"These {classes.unit}s may have influenced training.",
             training_counts=self.announced,
             is_ood=is_ood,
+            ood_remark=ood_remark,
             key_images=key_images,
             explain=explain,
             critical=spell_as(poll.critical, classes.output_names),
@@ -244,12 +251,21 @@ class ReleaseEvaluator:
         if comparison.overview.gain(RELEASE, OWN_MODEL).outcome is Outcome.WORSE:
             logger.warning("%s is worse than this hospital's own model: see %s", poll.version, self.state.page)
 
-    def _detect_ood(self, outputs: ModelOutputs, images: DecodedImages, detector: OodDetector) -> NDArray[np.bool_]:
+    def _detect_ood(
+        self, poll: PollReply, outputs: ModelOutputs, images: DecodedImages, detector: OodDetector
+    ) -> tuple[NDArray[np.bool_], CountingThreshold]:
         """Flag each image, or case, that is out of distribution, so that the release abstains."""
-        features = outputs.features if outputs.block_features is None else outputs.block_features
-        is_far = detector.distances(features.numpy()) >= 1  # distances are scaled so that 1 is the threshold
+        scores = score_images(detector, outputs)
+        counting = CountingThreshold(poll.ood_threshold or PROVISIONAL)
+        if detector.limits and poll.ood_threshold is None:
+            need = hospital_need(scores, images, detector.limits, score_noise(self.state, images), self.settings)
+            counting = CountingThreshold.before_fixing(need, detector.limits)
+            if is_beyond(need, detector.limits):
+                logger.warning("for %s, this hospital %s; see %s", poll.version, BEYOND_LIMITS, self.state.page)
+        is_far = scores >= counting.threshold
         image_logits = outputs.image_logits.numpy()
-        return flag_ood_cases(is_far, image_logits, images.case_sizes, is_multilabel=self.base.classes.is_multilabel)
+        is_multilabel = self.base.classes.is_multilabel
+        return flag_ood_cases(is_far, image_logits, images.case_sizes, is_multilabel=is_multilabel), counting
 
     def _evaluate(
         self, images: DecodedImages, logits: FloatArray, own_logits: FloatArray | None, is_ood: NDArray[np.bool_] | None

@@ -123,6 +123,7 @@ class Comparison:
         points: the release's operating points (decision thresholds) by class; None if they are not known yet.
         is_ood: per image, whether the release abstains; None if it has no out-of-distribution detector. A patient
             with only such images gets no prediction.
+        ood_remark: at which threshold that holds, if the detector's is not fixed yet.
         key_images: index of the image that influences the release most, shape (cases, classes); None unless the
             labels are case-level.
         explain: computes the release's heat map for a network input and the index of an output; None omits the maps.
@@ -152,6 +153,7 @@ class Comparison:
     odds_factors: Mapping[str, float] = field(default_factory=dict)
     counterpart: Counterpart | None = None
     is_revoked: bool = False
+    ood_remark: str = ""
 
     @property
     def patients(self) -> list[str]:

@@ -15,8 +15,10 @@ from agent.runtime import Agent
 from agent.state_folder import StateFolder
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.errors import Interrupted
+from datavector.personalisation.choice import METHOD_VERSION
 from datavector.personalisation.fitting import PersonalisedModel
 from datavector.personalisation.write import describe_model, write_personalised_model
+from datavector.release import MODEL_FILE
 from datavector.release.checksums import read_checksums
 from datavector.release.graph.ensemble import Ensemble, Output
 from datavector.release.signature import write_signature
@@ -28,7 +30,7 @@ from datavector.utils.paths import is_dir
 def run_cached(
     agent: Agent, ensemble: Ensemble, images: NDArray[np.uint8], outputs: Sequence[Output]
 ) -> dict[Output, FloatArray]:
-    """Run the networks once for a release, which is fitted again when its thresholds or its description change."""
+    """Run the networks once for a model file. A release is fitted again when its thresholds or description change."""
 
     @cache
     def run() -> dict[Output, FloatArray]:
@@ -42,7 +44,8 @@ def run_cached(
             use_gpu = agent.settings.training.device != "cpu"
             return ensemble.run(images, outputs, use_gpu=use_gpu, on_progress=on_progress)
 
-    networks = np.array([ensemble.release.name, cached_sha256(ensemble.own_weights) if ensemble.own_weights else ""])
+    files = filter(None, (ensemble.release / MODEL_FILE, ensemble.own_weights))
+    networks = np.array([str(METHOD_VERSION), *map(cached_sha256, files)])
     purpose = "test" if Output.RELEASE_LOGITS in outputs else "detector"
 
     def load(output: Output) -> FloatArray:

@@ -37,6 +37,7 @@ from datavector.release import (
 )
 from datavector.release.triton_model import copy_for_triton
 from datavector.utils.console import format_list
+from datavector.utils.digest_cache import cached_sha256
 from datavector.utils.fs import atomic_write
 from datavector.utils.paths import glob, is_file
 
@@ -81,6 +82,13 @@ class TritonCopy:
     def is_complete(self) -> bool:
         """False if copying was interrupted. The model file is written last."""
         return is_file(self.model_file)
+
+    def is_of(self, release: Path) -> bool:
+        """Whether it has this release's model. That changes once, with its detector's threshold."""
+        if self.release != release.name:
+            return False
+        is_final = b'"oodLimits"' not in (release / DESCRIPTION_FILE).read_bytes()  # its copy may have other bytes
+        return is_final or cached_sha256(self.model_file) == cached_sha256(release / MODEL_FILE)
 
     def update_description(self, release: Path) -> None:
         """Copy `release.json` if it has changed, as its thresholds do with each evaluation."""
@@ -197,7 +205,7 @@ class Triton:
         for copy in self._copies():
             if not copy.is_complete:
                 copy.delete()
-        existing = [copy for copy in self._copies() if copy.release == release.name]
+        existing = [copy for copy in self._copies() if copy.is_of(release)]
         copy = existing[0] if existing else self._add_to_repository(release)
         copy.update_description(release)
         state, reason = self._state(copy)

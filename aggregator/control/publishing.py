@@ -20,6 +20,7 @@ from datavector.errors import DataVectorError, ReleaseError
 from datavector.evaluation.patient_counts import PatientEvaluation
 from datavector.release import SIGNATURE_FILE
 from datavector.release.lineage import read_description
+from datavector.release.ood_threshold import fix_threshold
 from datavector.release.pooled_results import keep_thresholds
 from datavector.release.schema import ReleaseInfo
 from datavector.release.signature import write_signature
@@ -63,7 +64,10 @@ def finalise_release(
     if about is not None:
         description["about"] = dict(about)
     # The state that ends this mark fixes the model's decisions. A status from before a kill cannot bring it back.
-    description["interim"] = version.status.is_interim and description.get("interim", True)
+    was_interim = description.get("interim", True)
+    description["interim"] = was_interim and version.status.is_interim
+    if was_interim and not description["interim"]:
+        fix_threshold(description, version.hospitals)
     if not (description == stored and version.status.release_digest and _is_published(version, store)):
         version = version.with_status(release_digest=_publish_state(version, store, description))
     if description["evaluation"] and not description["interim"]:  # null in the oldest releases

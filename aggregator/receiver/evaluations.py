@@ -6,11 +6,13 @@ from aggregator.receiver.metrics import Metrics
 from aggregator.receiver.resource_view import ResourceView
 from aggregator.resources.version import ModelVersion
 from aggregator.store.files import Store
+from aggregator.store.fixed_thresholds import read_fixed_thresholds
 from aggregator.store.hospital_withdrawals import require_taking_part
 from aggregator.store.result_withdrawals import ALL_VERSIONS, ResultWithdrawals
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.evaluation.contradictions import find_contradicted_classes
 from datavector.evaluation.patient_counts import PatientEvaluation
+from datavector.release.ood_threshold import PROVISIONAL
 from datavector.utils.console import format_count
 from datavector.wire.evaluation_reports import parse_evaluation
 from datavector.wire.names import EvaluationReport
@@ -45,6 +47,12 @@ class Evaluations:
         if version.name in corrected and hospital in self._store.contradictions(version.name):
             return True
         return hospital not in self._store.evaluators(version.name)
+
+    def ood_threshold(self, hospital: str, version: ModelVersion) -> float | None:
+        """Return the detector's threshold for a hospital's evaluation; None if the hospital may still set it."""
+        if fixed := read_fixed_thresholds(self._store.root, version.name):
+            return fixed.get("oodThreshold", PROVISIONAL)
+        return None if version.status.is_interim and hospital in version.hospitals else PROVISIONAL
 
     def withdraw(self, hospital: str, request: WithdrawRequest) -> list[str]:
         """Record the withdrawal of a hospital's results, which the reconciler deletes, and return their versions."""

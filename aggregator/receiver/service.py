@@ -646,7 +646,8 @@ class Receiver:
         detector = None
         if stored := self.store.find_ood_detector(version.name):
             path, block = stored
-            detector = Detector(file=await self._describe_weights(version, path), block=block)
+            threshold = self._evaluations.ood_threshold(hospital, version)
+            detector = Detector(file=await self._describe_weights(version, path), block=block, threshold=threshold)
         # Last, because it fails if the version is being deleted, which may have taken the detector.
         weights = await self._describe_weights(version, self.store.weights(version.name))
         if weights is None:

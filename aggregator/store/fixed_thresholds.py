@@ -1,4 +1,4 @@
-"""A finished version's thresholds and calibration, which outlast its files, so that its name keeps its decisions.
+"""A finished version's thresholds, with the detector's, and calibration. They outlast its files, as its name does.
 
     released/<version>.thresholds    an evaluation, as in release.json, that has nothing else
 
@@ -33,5 +33,5 @@ def read_fixed_thresholds(root: Path, version: str) -> Evaluation | None:
 def save_fixed_thresholds(root: Path, version: str, evaluation: Evaluation) -> None:
     fixed = evaluate_reference_set(None)
     keep_thresholds(fixed, evaluation)
-    if fixed["byClass"] and fixed != read_fixed_thresholds(root, version):
+    if (fixed["byClass"] or "oodThreshold" in fixed) and fixed != read_fixed_thresholds(root, version):
         write_json(root / "released" / f"{version}.thresholds", fixed, mode=0o600)

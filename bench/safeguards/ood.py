@@ -1,44 +1,56 @@
 """A release's out-of-distribution detector: its two error rates, and what it reveals about the reference set.
 
-    python -m bench.safeguards.ood DATA/skin-sites SIMULATION --foreign DATA/knee DATA/chest DATA/brain-mri --size 224
+    python -m bench.safeguards.ood DATA/skin-sites SIMULATION --foreign DATA/knee DATA/chest DATA/brain-mri
 
-The network is the simulation's last DINOv2 model, at any size. Each draw takes a reference set from the training
-images, of all hospitals or of one. The hospitals' test images should pass, and those of the foreign data sets should
-be refused. "Fixed margin" is the same detector without the synthetic images, which limit its margin.
+The network is that of the simulation's release, a DINOv2. Each draw takes the images on which each hospital finds its
+need from its training images, and a reference set from the others, of all hospitals or of one. The hospitals' test
+images should pass, and those of the foreign data sets should be refused. For the last two columns, one hospital has
+that share of its images replaced by the foreign kind that is then tested.
 
 With --leak, detectors are also fitted on random halves of the simulation's reference set, and an attacker tells that
 half from the other. In the control, the halves are shuffled.
 """
 
-import tempfile
-from collections.abc import Mapping
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import cast
+from typing import NamedTuple, cast
 
 import numpy as np
 import torch
 
-from bench.common.simulation import create_simulation_parser, open_simulation
+from aggregator.store.files import Store
+from bench.common.simulation import create_simulation_parser
 from bench.common.tables import print_table
-from bench.safeguards.merges import merged_weights
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.reference_images import load_reference
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.backbones.factory import build_model, load_weights
-from datavector.base_creation.create_base import create_base
-from datavector.data import ImageDataset, ManifestOptions
+from datavector.data import ImageDataset, ImageRecord, ManifestOptions
 from datavector.evaluation.bootstrap import auroc
+from datavector.evaluation.score_noise import ScoreNoise
 from datavector.release.graph.onnx_graph import extract_features
-from datavector.release.graph.ood import OodDetector, OodOptions
-from datavector.release.graph.ood_self_test import draw_foreign_images
+from datavector.release.graph.ood import OodDetector, OodOptions, standardise_tokens
+from datavector.release.graph.ood_self_test import draw_foreign_images, within_self_test
+from datavector.release.lineage import read_description
+from datavector.release.ood_threshold import PROVISIONAL, choose_threshold, find_need
 from datavector.training.inference import run_inference
 
 REFERENCE_IMAGES = (40, 128)
-MAX_IMAGES = 150  # of each hospital and split
-FOREIGN_IMAGES = 80  # of each data set
-DRAWS = 24
+NEED_IMAGES = 40  # of each hospital
+WRONG_SHARES = (0.1, 1.0)
+FOREIGN_IMAGES = 500  # of each data set
+DRAWS = 48
 DETECTORS = 200  # that are attacked; as many more calibrate the attack
+
+
+class Features(NamedTuple):
+    """What a detector reads: for each hospital of its training and its test images, and for each foreign data set."""
+
+    train: Sequence[FloatArray]
+    test: Sequence[FloatArray]
+    foreign: Sequence[FloatArray]
+    synthetic: FloatArray
 
 
 class Embedder:
@@ -53,79 +65,105 @@ class Embedder:
         encoder.layers = cast(torch.nn.Sequential, encoder.layers)[: self.block + 1]
 
     def embed(self, images: torch.Tensor) -> FloatArray:
-        features = run_inference(self.network, self.base, images, block=self.block, dtype=torch.bfloat16).block_features
-        assert features is not None
-        return features.numpy()
+        tokens = run_inference(self.network, self.base, images, block=self.block).block_features
+        assert tokens is not None
+        return standardise_tokens(tokens.numpy())
 
-    def embed_split(self, data: Path, split: str, count: int, *, by_hospital: bool = True) -> dict[str, FloatArray]:
-        """Embed a random sample of a split of a data set, by hospital, with one image for each patient."""
-        dataset = ImageDataset.read(data / "manifest.csv", ManifestOptions(subgroup_columns=["hospital"] * by_hospital))
-        by_patient = {record.group or record.path: record for record in dataset if record.split == split}
-        records = [[*by_patient.values()][index] for index in np.random.default_rng(1).permutation(len(by_patient))]
-        features = {}
-        for name in sorted({record.subgroups.get("hospital", "") for record in records}):
-            sample = [record for record in records if record.subgroups.get("hospital", "") == name][:count]
-            decoded = replace(dataset, records=sample, classes=dataset.observed_classes).decode(self.base.input)
-            features[name] = self.embed(decoded.images)
-        return features
+    def embed_records(self, dataset: ImageDataset, records: Sequence[ImageRecord]) -> FloatArray:
+        return self.embed(
+            replace(dataset, records=records, classes=dataset.observed_classes).decode(self.base.input).images
+        )
+
+    def embed_split(self, data: Path, split: str) -> list[FloatArray]:
+        """Embed one image of each patient of a split, by hospital."""
+        dataset = ImageDataset.read(data / "manifest.csv", ManifestOptions(subgroup_columns=["hospital"]))
+        by_hospital = dict[str, dict[object, ImageRecord]]()
+        for record in dataset.subset(split):
+            if name := record.subgroups.get("hospital"):
+                by_hospital.setdefault(name, {}).setdefault(record.group or record.path, record)
+        return [self.embed_records(dataset, [*by_hospital[name].values()]) for name in sorted(by_hospital)]
+
+    def embed_sample(self, data: Path) -> FloatArray:
+        dataset = ImageDataset.read(data / "manifest.csv", ManifestOptions())
+        indices = sorted(np.random.default_rng(0).permutation(len(dataset))[:FOREIGN_IMAGES].tolist())
+        return self.embed_records(dataset, [dataset.records[index] for index in indices])
 
 
 def main() -> None:
     parser = create_simulation_parser(__doc__)
     parser.add_argument("--foreign", type=Path, nargs="+", required=True, help="other data sets' folders")
-    parser.add_argument("--same-kind", type=Path, help="another data set of the simulation's kind, to use instead")
-    parser.add_argument("--size", type=int, default=126)
     parser.add_argument("--leak", action="store_true")
     arguments = parser.parse_args()
-    federation = open_simulation(arguments.data, arguments.simulation)
-    trained = federation.base
-    weights = merged_weights(federation, federation.last_generation)
-    with tempfile.TemporaryDirectory() as folder:
-        base = create_base(
-            Path(folder),
-            architecture=trained.architecture,
-            weights=None if trained.pretrained else "random",
-            classes=trained.classes,
-            size=arguments.size,
-        )
-        embedder = Embedder(base, weights)
-    train, test = (
-        embedder.embed_split(arguments.same_kind or arguments.data, split, MAX_IMAGES) for split in ("train", "test")
+    work = arguments.simulation / "work"
+    base = BaseModelFolder.load(work / "base")
+    weights = Store(work / "store").weights(read_description(arguments.simulation / "release")["version"])
+    embedder = Embedder(base, weights)
+    features = Features(
+        embedder.embed_split(arguments.data, "train"),
+        embedder.embed_split(arguments.data, "test"),
+        [*map(embedder.embed_sample, arguments.foreign)],
+        embedder.embed(torch.from_numpy(draw_foreign_images(base.input)).permute(0, 3, 1, 2)),
     )
-    foreign = [embedder.embed_split(data, "test", FOREIGN_IMAGES, by_hospital=False)[""] for data in arguments.foreign]
-    synthetic = embedder.embed(torch.from_numpy(draw_foreign_images(base.input)).permute(0, 3, 1, 2))
-    print_error_rates(base, train, test, np.concatenate(foreign), synthetic)
+    print_error_rates(base, features)
     if arguments.leak:
-        print_leak(trained, weights)
+        print_leak(base, weights)
 
 
-def print_error_rates(
-    base: BaseModelFolder,
-    train: Mapping[str, FloatArray],
-    test: Mapping[str, FloatArray],
-    foreign: FloatArray,
-    synthetic: FloatArray,
-) -> None:
-    random = np.random.default_rng(1)
+def print_error_rates(base: BaseModelFolder, features: Features) -> None:
     rows = {}
     for size in REFERENCE_IMAGES:
-        options = OodOptions.for_base(base, size)
-        large = [features for features in train.values() if len(features) >= size]
-        for source, pools in (("all hospitals", [np.concatenate([*train.values()])]), ("one", large)):
-            references = [random.permutation(pools[draw % len(pools)])[:size] for draw in range(DRAWS if pools else 0)]
-            cells = []
-            for limit in (synthetic, None) if references else ():
-                fitted = (OodDetector.fit(drawn, options, seed, foreign=limit) for seed, drawn in enumerate(references))
-                detectors = [*filter(None, fitted)]
-                refused = [
-                    [np.mean(detector.distances(split) >= 1) for split in test.values()] for detector in detectors
-                ]
-                accepted = [detector.distances(foreign) < 1 for detector in detectors]
-                shares = (np.mean(refused), np.mean(refused, axis=0).max(), np.mean(accepted))
-                cells.append(" / ".join(f"{100 * share:.1f}" for share in shares))
-            rows[f"{size} images of {source}"] = cells or ["", ""]
-    heading = f"{base.input.size} px, in %: own images refused / at the worst hospital / foreign ones accepted"
-    print_table(heading, ("Detector", "Fixed margin"), rows)
+        for source in ("all hospitals", "one"):
+            draws = [*draw_error_rates(features, OodOptions.for_base(base, size), size, is_narrow=source == "one")]
+            worst = [np.mean(column, axis=0).max() for column in zip(*draws, strict=True)]
+            if worst:
+                rows[f"{size} images of {source}"] = [f"{100 * share:.1f}" for share in worst]
+    columns = ("Provisional: refused", "accepted", "Hospitals': refused", "accepted")
+    heading = f"{base.input.size} px, in %: refused at the worst hospital, and accepted of the worst foreign kind"
+    print_table(heading, (*columns, *(f"{share:.0%} wrong" for share in WRONG_SHARES)), rows)
+
+
+def draw_error_rates(
+    features: Features, options: OodOptions, size: int, *, is_narrow: bool
+) -> Iterator[list[list[float]]]:
+    """Yield the columns of each draw, with a share for each hospital or foreign kind."""
+    random = np.random.default_rng(1)
+    large = [index for index, train in enumerate(features.train) if len(train) >= size + NEED_IMAGES]
+    for draw in range(DRAWS if large else 0):
+        for_needs, spare = zip(
+            *(np.split(random.permutation(train), [NEED_IMAGES]) for train in features.train), strict=True
+        )
+        pool = spare[large[draw % len(large)]] if is_narrow else np.concatenate(spare)
+        detector = OodDetector.fit(random.permutation(pool)[:size], options, draw, foreign=features.synthetic)
+        if detector:
+            yield measure(within_self_test(detector, features.synthetic), features, for_needs, random)
+
+
+def measure(
+    detector: OodDetector, features: Features, for_needs: Sequence[FloatArray], random: np.random.Generator
+) -> list[list[float]]:
+    limits = detector.limits
+    assert limits
+    hospitals, test, foreign = (
+        [*map(detector.distances, group)] for group in (for_needs, features.test, features.foreign)
+    )
+
+    def need(scores: FloatArray) -> float | None:
+        return find_need(scores, np.arange(len(scores)), limits, ScoreNoise(int(random.integers(2**32))))
+
+    needs = [*map(need, hospitals)]
+    columns = []
+    for threshold in (PROVISIONAL, choose_threshold(needs, limits)):
+        columns.append([float(np.mean(scores >= threshold)) for scores in test])
+        columns.append([float(np.mean(scores < threshold)) for scores in foreign])
+    faulty = random.integers(len(hospitals))
+    for share in WRONG_SHARES:
+        wrong = round(share * len(hospitals[faulty]))
+        accepted = []
+        for scores in foreign:
+            needs[faulty] = need(np.concatenate([random.choice(scores, wrong), hospitals[faulty][wrong:]]))
+            accepted.append(float(np.mean(scores < choose_threshold(needs, limits))))
+        columns.append(accepted)
+    return columns
 
 
 def print_leak(base: BaseModelFolder, weights: Path) -> None:

@@ -140,6 +140,7 @@ class PatientEvaluation:
         patient_ids: which of the hospital's images have a patient ID. Only with all is the split by patient.
         people: the patients with a prediction in `counts`, each counted once. If None, `flow` counts
             patient-label pairs too.
+        ood_need: the detector's threshold that the hospital needs; see `datavector.release.ood_threshold`.
     """
 
     counts: EvaluationResults
@@ -150,6 +151,7 @@ class PatientEvaluation:
     patient_ids: PatientIds = PatientIds.UNKNOWN
     people: int | None = None
     baseline: Baseline | None = None
+    ood_need: float | None = None
 
     @property
     def allows_baseline(self) -> bool:

@@ -24,7 +24,7 @@ from datavector.release.personalised import log_factors
 Mask = NDArray[np.bool_]
 
 MASKED_LOGIT = np.float32(-1e9)  # for a class that a model must not predict
-METHOD_VERSION = 3  # raising it makes a fit due at every hospital, and gives each model a new version
+METHOD_VERSION = 4  # raising it makes a fit due at every hospital, and gives each model a new version
 # A release takes all classes for equally common, but one that the hospital has not trained is rare there.
 UNTRAINED_ODDS_FACTOR = 0.3
 # A local detector may abstain on more patients than the release's: on this share of them, or else on this many.

@@ -184,6 +184,7 @@ def _hospital_metrics(
         "about": dict(evaluation.about),
         "contradicted": [*find_contradicted_classes(results)],
         "leftOutByFinding": results.is_multilabel,
+        "oodNeed": evaluation.ood_need,
     }
 
 
@@ -346,7 +347,9 @@ def _choose_thresholds(by_class: Sequence[ClassResults], results: Sequence[Evalu
 
 
 def keep_thresholds(results: PooledResults, previous: Evaluation) -> None:
-    """Give each class the thresholds and calibration of the previous evaluation, if that has any thresholds for it."""
+    """Keep the previous evaluation's threshold of the detector, and each class's thresholds with its calibration."""
+    if "oodThreshold" in previous:
+        results["oodThreshold"] = previous["oodThreshold"]
     previous_classes = previous.get("byClass", ())  # the oldest releases lack the key
     if not any(earlier["points"] for earlier in previous_classes):
         return

@@ -132,6 +132,7 @@ class HospitalMetrics(Metrics):
     contradicted: NotRequired[list[int]]  # classes that are clearly worse than chance; it then chooses no thresholds
     leftOutByFinding: NotRequired[bool]  # it still chooses those of the findings that are not `contradicted`
     baseline: NotRequired[dict[str, int] | None]  # its own model: the fields of `patient_counts.Baseline`
+    oodNeed: NotRequired[float | None]  # see `datavector.release.ood_threshold`
     about: dict[str, str]  # the hospital's description of its images; see `datavector.release.card_fields`
 
 
@@ -163,6 +164,7 @@ class PooledResults(TypedDict):
     scores: list[list[list[int]]]  # per class, the score histograms of negatives and positives
     rest: RareClassResults | None
     byClass: list[ClassResults]  # per finding if multi-label
+    oodThreshold: NotRequired[float]  # the detector's, if hospitals have moved it. `ood_score` is already divided by it
 
 
 class Evaluation(PooledResults):
@@ -278,5 +280,6 @@ class ReleaseInfo(Lineage):
     referenceImages: NotRequired[int]  # the size of the reference set
     software: NotRequired[dict[str, str]]  # DataVector's version at export ("model") and at rendering ("pages")
     hasOodDetector: NotRequired[bool]  # True if the graph has an out-of-distribution score
+    oodLimits: NotRequired[tuple[float, float]]  # of `oodThreshold`; absent if hospitals do not set it
     parity: NotRequired[dict[str, float]]  # the fields of `datavector.release.graph.parity_probes.Parity`
     about: NotRequired[dict[str, str]]  # the operator's description of the model; see `datavector.release.card_fields`

@@ -1,7 +1,7 @@
 """The *states* of a release: whole, signed folders that never change.
 
 New results, or the end of an update, give a release a new state. It is built beside the earlier ones, with hard links
-to the model, and a link such as `current` is then switched to it. A reader resolves that link once.
+to the unchanged files, and a link such as `current` is then switched. A reader resolves that link once.
 
     VERSION/                          the release's *home*, which holds its first state
     .VERSION.states/TIME/VERSION/     each later state

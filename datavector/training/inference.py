@@ -51,7 +51,7 @@ class ModelOutputs:
         logits: `(num_samples, num_classes)`: one row per image, or per case for a case-level model.
         features: Input of the head, `(num_images, num_features)`. Has no columns if the head is not linear.
         image_logits: `(num_images, num_classes)`: the logits before they are pooled over each case.
-        block_features: `(num_images, width)`: the mean patch token after a block, if one was requested.
+        block_features: `(num_images, 2 * width)`: the class token and the mean patch token after a requested block.
     """
 
     logits: torch.Tensor
@@ -103,10 +103,10 @@ def run_inference(
 
     def record_block(_layer: nn.Module, inputs: tuple[torch.Tensor, ...]) -> None:
         nonlocal block_features
-        means = inputs[0][:, 1:].mean(dim=1).float().cpu()
+        tokens = torch.cat([inputs[0][:, 0], inputs[0][:, 1:].mean(dim=1)], dim=1).float().cpu()
         if block_features is None:
-            block_features = torch.empty((len(images), means.shape[1]))
-        block_features[done : done + len(means)] = means
+            block_features = torch.empty((len(images), tokens.shape[1]))
+        block_features[done : done + len(tokens)] = tokens
 
     def forward(batch: torch.Tensor) -> torch.Tensor:
         logits: torch.Tensor = model(preprocess(batch.to(device), base.input))

@@ -82,6 +82,7 @@ def write_evaluation(report: EvaluationReport, evaluation: PatientEvaluation) ->
         report.groups.add(trait=trait, value=value, scores=_flatten_scores(scores))
     if evaluation.baseline:
         report.baseline.MergeFrom(exchange_pb2.Baseline(**evaluation.baseline._asdict()))
+    report.ood_need_percent = round(100 * (evaluation.ood_need or 0))
     report.about.update(evaluation.about)
     report.touched = not evaluation.untouched
     report.patient_ids = _PATIENT_ID_CODES[evaluation.patient_ids]
@@ -136,6 +137,7 @@ def parse_evaluation(report: EvaluationReport, classes: Classes) -> PatientEvalu
         patient_ids=parse_patient_ids(report),
         people=report.patients.evaluated if report.patients.HasField("evaluated") else None,
         baseline=baseline,
+        ood_need=report.ood_need_percent / 100 or None,
     )
     _require_consistent(baseline is None or evaluation.allows_baseline)
     return evaluation

@@ -62,6 +62,7 @@ class PollReply:
         weights: the file of its weights.
         generation: that of the release, which has had one merge more.
         ood_detector: the release's out-of-distribution detector; None if it has none.
+        ood_threshold: the multiple of its threshold that the hospital applies; None if the hospital may still set it.
         retraining: None if no retraining is requested.
         awaits_cohort: the hospital's vector enters a model only after other hospitals have sent new ones.
         revoked: the revoked or unknown versions among those that the poll named.
@@ -82,6 +83,7 @@ class PollReply:
     weights: FileInfo
     generation: int
     ood_detector: Detector | None
+    ood_threshold: float | None
     retraining: RetrainingRequest | None
     awaits_cohort: bool
     revoked: tuple[str, ...]
@@ -103,6 +105,7 @@ class PollReply:
             weights=message.weights,
             generation=message.generation,
             ood_detector=message.detector if message.HasField("detector") else None,
+            ood_threshold=message.detector.threshold if message.detector.HasField("threshold") else None,
             retraining=_retraining_request(message),
             awaits_cohort=message.alone,
             revoked=tuple(message.revoked),

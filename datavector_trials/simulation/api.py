@@ -340,6 +340,7 @@ def _export_release(result: SimulationResult, experiment: Experiment, folder: Pa
     generations = sum(row.kind is RowKind.MERGED for row in result.rows)
     if not generations:
         return result
-    experiment.generation(generations - 1).export(folder)
+    generation = experiment.generation(generations - 1)
+    generation.export(folder, experiment.federation.ood_threshold(generation))
     export_trusted(folder, folder.with_name(EXPORT_FILE), None)
     return replace(result, release=folder)

@@ -1,8 +1,9 @@
 """Run networks of one base model on images, and cache the outputs on disk."""
 
 import hashlib
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
+from itertools import compress
 from pathlib import Path
 
 import numpy as np
@@ -44,6 +45,17 @@ class Evaluator:
         hospitals = [record.subgroups.get(HOSPITAL_COLUMN, "") for record in self.test.records]
         return Samples(self.base.classes, self.test.labels.numpy(), [*map(patient_id, self.test.records)], hospitals)
 
+    def test_images_at(self, hospital: str) -> DecodedImages:
+        test = self.test
+        is_home = self.samples.is_at(hospital)
+        return replace(
+            test,
+            images=test.images[torch.from_numpy(np.repeat(is_home, test.case_sizes or 1))],
+            labels=test.labels[torch.from_numpy(is_home)],
+            records=tuple(compress(test.records, is_home)),
+            case_sizes=tuple(compress(test.case_sizes, is_home)),
+        )
+
     def test_logits(self, weights: Path) -> FloatArray:
         return self.outputs(weights, self.test).logits.numpy()
 
@@ -71,16 +83,23 @@ class Evaluator:
                     key.update(file.read(spec.name).data)
         path = self.folder / f"{key.hexdigest()[:24]}.npy"
         if not is_file(path):
-            features = self._run(weights, images).features.numpy()
+            features = self.run(weights, images).features.numpy()
             self.folder.mkdir(parents=True, exist_ok=True)
             with atomic_write(path) as output:
                 np.save(output, features)
         cached: FloatArray = np.load(path)
         return cached
 
-    def _run(self, weights: Path, images: DecodedImages) -> ModelOutputs:
+    def run(self, weights: Path, images: DecodedImages, block: int = 0) -> ModelOutputs:
+        """Call `run_inference`, without the cache."""
         network = build_model(self.base)
         load_weights(network, self.base, weights)
         return run_inference(
-            network, self.base, images.images, case_sizes=images.case_sizes, device=self.device, dtype=self.dtype
+            network,
+            self.base,
+            images.images,
+            case_sizes=images.case_sizes,
+            device=self.device,
+            dtype=self.dtype,
+            block=block,
         )

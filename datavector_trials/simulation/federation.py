@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from agent.evaluation.distance import EvaluationDeclined, require_near_base
+from agent.evaluation.ood_need import hospital_need, score_images
 from agent.settings import AgentSettings
 from agent.training.finetune import without_suppressed_labels
 from agent.training.retraining import retraining_seed
@@ -25,12 +26,18 @@ from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector, Training, VectorSpec
 from aggregator.resources.version import ModelVersion, Phase
 from aggregator.store.files import Store
+from aggregator.store.fixed_thresholds import save_fixed_thresholds
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.safetensors_io import FloatArray, write_tensors
 from datavector.artifacts.vector import vector_name, write_vector
 from datavector.data import DecodedImages
 from datavector.errors import DataVectorError
+from datavector.evaluation.score_noise import ScoreNoise
 from datavector.release.formatting import describe_untrained
+from datavector.release.graph.ood import OodDetector
+from datavector.release.ood_threshold import PROVISIONAL, choose_threshold
+from datavector.release.pooled_results import evaluate_reference_set
+from datavector.release.schema import Evaluation
 from datavector.training.disk_usage import TUNED_WEIGHTS_FILE
 from datavector.training.head_init import fit_own_head
 from datavector.training.lr_schedule import BatchSchedule
@@ -82,8 +89,11 @@ class Generation:
     def release(self) -> Path:
         return self.store.release(self.version.name)
 
-    def export(self, folder: Path) -> None:
-        """Copy the release, with its pages as the aggregator publishes them, into a folder."""
+    def export(self, folder: Path, ood_threshold: float) -> None:
+        """Finish the release with this threshold of its detector, and copy it into a folder."""
+        if ood_threshold != PROVISIONAL:
+            fixed: Evaluation = {**evaluate_reference_set(None), "oodThreshold": ood_threshold}
+            save_fixed_thresholds(self.store.root, self.version.name, fixed)
         finalise_release(
             self.version.with_phase(Phase.READY, now=utc_now()), self.store, self.policy.spec.about.stated()
         )
@@ -244,6 +254,25 @@ class Federation:
             "; ".join((*notes, "fewer than two vectors are left to merge")),
             remedy="check the hospitals' images with `datavector check`",
         )
+
+    def ood_threshold(self, generation: Generation) -> float:
+        """Return the detector's threshold that a release's contributors set, each on its held-out images."""
+        stored = self.store.find_ood_detector(generation.version.name)
+        if not (stored and self.settings.evaluation.enabled):
+            return PROVISIONAL
+        path, block = stored
+        detector = OodDetector.unpack(path.read_bytes(), self.base, block)
+        if not (limits := detector.limits):
+            return PROVISIONAL
+
+        def need(name: str) -> float | None:
+            images = self.evaluator.test_images_at(name) or self.hospitals[name].val
+            if not len(images) or name not in generation.retraining:  # it declines the model
+                return None
+            scores = score_images(detector, self.evaluator.run(generation.weights, images, block))
+            return hospital_need(scores, images, limits, ScoreNoise(int(self.secret(name), 16)), self.settings.privacy)
+
+        return choose_threshold(map(need, generation.version.hospitals), limits)
 
     def _upload(self, name: str, file: Path, previous: Generation | None) -> DataVector:
         """Store a vector as the receiver does, with the announcement that the hospital's agent would send."""

@@ -61,9 +61,9 @@ SMALLEST = {
     "safeguards.near_copies": ("{data}/knee", {"MAX_IMAGES": 40}, "knee"),
     "speed.network": ("", {"NETWORKS": {"small": ("resnet18", 32)}}, "On the CPU"),
     "safeguards.ood": (
-        SIMULATED + " --foreign {data}/knee --size 42",
-        {"REFERENCE_IMAGES": [20], "DRAWS": 1},
-        "Fixed margin",
+        SIMULATED + " --foreign {data}/knee",
+        {"REFERENCE_IMAGES": [20], "NEED_IMAGES": 20, "DRAWS": 1},
+        "20 images of one",
     ),
     "safeguards.ood_margin": ("{release}/../base {data}/knee {data}/knee", {"FITTED_IMAGES": [50]}, "knee, 50"),
     "models.personalised": (

@@ -22,6 +22,7 @@ from agent.state_folder import StateFolder
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.safetensors_io import write_tensors
 from datavector.training.disk_usage import RESULT_FILE, TUNED_WEIGHTS_FILE
+from datavector.training.inference import ModelOutputs
 from datavector.training.train import TrainResult
 from datavector.training.trainer import EpochReport
 from datavector.utils.clock import DAY, utc_now
@@ -165,8 +166,10 @@ class Hospital(VirtualAgent):
 def skip_networks(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let agents build and run no network. They still download each model, check its distance, and count results."""
 
-    def run_inference(_network, _base, images, **_):
-        return SimpleNamespace(logits=torch.zeros(len(images), 2))
+    def run_inference(_network, base, images, **_):
+        """The more images a hospital has, the further they lie from 0."""
+        logits = torch.zeros(len(images), 2)
+        return ModelOutputs(logits, torch.full((len(images), base.features), float(len(images))), logits)
 
     for name in ("build_on_device", "load_weights"):
         monkeypatch.setattr(f"agent.evaluation.evaluator.{name}", lambda *_: None)

@@ -10,6 +10,8 @@ from aggregator.embedded.jobs import SubprocessJobRunner
 from aggregator.pipeline.builder import VersionBuilder
 from aggregator.resources.version import ModelVersion, VersionInput
 from aggregator.store.files import Store
+from datavector.release.graph.ood import OodDetector
+from datavector.release.graph.threshold_constant import THRESHOLD
 from datavector.utils.clock import utc_now
 from tests.aggregator.store.cheap_merge import release_steps
 
@@ -19,6 +21,7 @@ class TimedJobs(SubprocessJobRunner):
 
     Attributes:
         is_outlier, fails: Whether a job reports this new vector, or fails on this version.
+        detector: That of each release. Its threshold follows the weights in the model's file.
     """
 
     def __init__(self, root: Path) -> None:
@@ -26,6 +29,7 @@ class TimedJobs(SubprocessJobRunner):
         self.duration = timedelta()
         self.is_outlier: Callable[[VersionInput], bool] = lambda _: False
         self.fails: Callable[[ModelVersion], bool] = lambda _: False
+        self.detector: OodDetector | None = None
         self._ends: dict[str, datetime] = {}
 
     def running(self) -> frozenset[str]:
@@ -65,4 +69,7 @@ class TimedJobs(SubprocessJobRunner):
         outliers = {entry.data_vector: "it is too long" for entry in new if self.is_outlier(entry)}
         builder.merge(store.start_weights(name))
         shutil.copyfile(store.start_weights(name), store.weights(name))
-        list(release_steps(store, name, store.weights(name).read_bytes(), outliers))
+        store.save_ood_detector(name, self.detector)
+        limits = self.detector.limits if self.detector else None
+        model = store.weights(name).read_bytes() + (THRESHOLD.SerializeToString() if limits else b"")
+        list(release_steps(store, name, model, outliers, limits))

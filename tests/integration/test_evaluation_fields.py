@@ -43,7 +43,9 @@ def populated_evaluation(*, is_multilabel: bool) -> tuple[PatientEvaluation, Cla
     flow = PatientFlow(training=90, held_out=52, left_out=5)
     baseline = Baseline(71, 6, -1, 13) if is_multilabel else None  # it needs untouched patients
     about = {"labels": "histology"}
-    return PatientEvaluation(results, subgroups, about, is_multilabel, flow, PatientIds.SOME, 45, baseline), classes
+    return PatientEvaluation(
+        results, subgroups, about, is_multilabel, flow, PatientIds.SOME, 45, baseline, 1.14
+    ), classes
 
 
 def flatten(record: Any, path: str = "") -> dict[str, Any]:
@@ -116,6 +118,7 @@ MESSAGES = {
         patients={"taught": 90, "held_out": 30, "left_out": 5, "evaluated": 22},
         patient_ids=PATIENT_IDS_SOME,
         baseline={"auroc": 71, "difference": 6, "low": -4, "high": 13},
+        ood_need_percent=114,
     ),
 }  # fmt: skip
 

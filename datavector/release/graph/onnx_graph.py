@@ -22,8 +22,9 @@ from datavector.artifacts.safetensors_io import FLOAT
 from datavector.errors import ReleaseError, TryAgain
 from datavector.release import OOD_SCORE, PIXELS
 from datavector.release.graph.onnx_session import open_model
-from datavector.release.graph.ood import LAYER_AFTER_BLOCK, OodDetector
+from datavector.release.graph.ood import LAYER_AFTER_BLOCK, TOKEN_EPSILON, OodDetector
 from datavector.release.graph.subgraph import extract_subgraph, remove_unused_initializers
+from datavector.release.graph.threshold_constant import THRESHOLD
 from datavector.utils.paths import is_file
 
 BATCH_SIZE = 8  # with 32, a merge Job at 224 pixels would outgrow its memory request
@@ -81,7 +82,7 @@ def extract_features(
 
     Args:
         images: shape (images, size, size, 3).
-        block: compute the mean patch token after this many of DINOv2's blocks instead.
+        block: compute a detector's features after this many of DINOv2's blocks instead.
     Returns:
         float32, shape (images, features).
     """
@@ -90,23 +91,35 @@ def extract_features(
 
 
 def expose_features(model: onnx.ModelProto, base: BaseModelFolder, block: int, prefix: str = OOD_SCORE) -> str:
-    """Return the name of the head's input tensor. For a block, add its mean patch token, and return that name."""
+    """Return the name of the head's input tensor. For a block, add a detector's features, and return theirs."""
     if not block:
         return _input_of(model, {f"{WEIGHT_PREFIX}{base.head}.weight"})
-    tokens = _input_of(model, {f"{WEIGHT_PREFIX}{LAYER_AFTER_BLOCK.format(block)}.weight"})
-    one, end, patches, mean = (f"{prefix}.{name}" for name in ("one", "end", "patches", "features"))
-    for name, value in ((one, 1), (end, np.iinfo(np.int32).max)):
-        model.graph.initializer.append(numpy_helper.from_array(np.array([value], dtype=np.int64), name))
-    model.graph.node.append(helper.make_node("Slice", [tokens, one, end, one], [patches], name=patches))  # [:, 1:]
-    model.graph.node.append(helper.make_node("ReduceMean", [patches, one], [mean], name=mean, keepdims=0))
-    return mean
+    layer_weight = f"{LAYER_AFTER_BLOCK.format(block)}.weight"
+    tokens = _input_of(model, {WEIGHT_PREFIX + layer_weight})
+
+    def constant(name: str, values: NDArray[Any]) -> str:
+        model.graph.initializer.append(numpy_helper.from_array(values, f"{prefix}.{name}"))
+        return f"{prefix}.{name}"
+
+    def add(name: str, operator: str, *inputs: str, **attributes: Any) -> str:
+        output = f"{prefix}.{name}"
+        model.graph.node.append(helper.make_node(operator, inputs, [output], name=output, **attributes))
+        return output
+
+    indices = {"zero": 0, "one": 1, "end": np.iinfo(np.int32).max}
+    zero, one, end = (constant(name, np.array([index], dtype=np.int64)) for name, index in indices.items())
+    class_token = add("class", "Slice", tokens, zero, one, one)  # [:, :1]
+    patch_token = add("patch", "ReduceMean", add("patches", "Slice", tokens, one, end, one), one)  # of [:, 1:]
+    pair = add("pair", "Concat", class_token, patch_token, axis=1)
+    ones = constant("ones", np.ones(base.trainable_layout.by_name[layer_weight].elements, FLOAT))
+    return add("features", "Flatten", add("standard", "LayerNormalization", pair, ones, epsilon=TOKEN_EPSILON))
 
 
 def add_ood_score(model: onnx.ModelProto, base: BaseModelFolder, detector: OodDetector) -> None:
     """Add the out-of-distribution score to a graph: float32, shape (batch, 1).
 
-    For features f, the score is sqrt(relu(scale |f - mean|² - |components (f - mean)|²)). The tensor names are part of
-    the released file format; do not rename them.
+    For features f, the score is sqrt(relu(scale |f - mean|² - |components (f - mean)|²)) / threshold.
+    The tensor names are part of the released file format; do not rename them.
     """
     features = expose_features(model, base, detector.block)
     prefix = f"{OOD_SCORE}."
@@ -124,10 +137,12 @@ def add_ood_score(model: onnx.ModelProto, base: BaseModelFolder, detector: OodDe
         ("ReduceSumSquare", [prefix + "along", prefix + "axis"], prefix + "usual"),  # its squared norm
         ("Sub", [prefix + "everywhere", prefix + "usual"], prefix + "left"),  # the squared score
         ("Relu", [prefix + "left"], prefix + "square"),  # rounding can make the difference negative
-        ("Sqrt", [prefix + "square"], OOD_SCORE),
+        ("Sqrt", [prefix + "square"], prefix + "provisional"),
+        ("Div", [prefix + "provisional", THRESHOLD.name], OOD_SCORE),
     )
     graph = model.graph
     graph.initializer.extend(numpy_helper.from_array(values, prefix + name) for name, values in constants.items())
+    graph.initializer.append(THRESHOLD)
     graph.node.extend(helper.make_node(op_type, inputs, [output], name=output) for op_type, inputs, output in steps)
 
 

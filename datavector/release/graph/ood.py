@@ -6,7 +6,9 @@ as per-class means, and needs no minimum number of images per class.
 
 Full fine-tuning reduces the head's inputs to what separates the classes, so that foreign images no longer stand out.
 DINOv2's detector therefore reads an early block. Throughout, `block` counts the blocks before the features, which are
-the mean patch token; 0 stands for the head's inputs.
+the class token and the mean patch token, each standardised; 0 stands for the head's inputs.
+
+The threshold that `fit` chooses is provisional: see `datavector.release.ood_threshold`.
 """
 
 from dataclasses import dataclass
@@ -18,6 +20,7 @@ from numpy.typing import NDArray
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.safetensors_io import FLOAT, FloatArray
 from datavector.errors import ReleaseError
+from datavector.release.ood_threshold import Limits
 
 MIN_IMAGES = 20  # fewer cannot give a threshold
 # A DINOv2 layer whose input is the output of this many blocks.
@@ -36,6 +39,8 @@ THRESHOLD_STDS = 2.5  # above the reference set's mean distance
 # room for a margin. The *room* is the distance of the nearest synthetic image, as a multiple of the plain threshold.
 ROOM_WITHOUT_MARGIN = 1.5
 ROOM_EXPONENT = 1 / 3
+MAX_HOSPITALS_MARGIN = 1.75  # the highest threshold that hospitals may set, as a multiple of the plain one
+TOKEN_EPSILON = 1e-5  # is added to a token's variance
 
 
 class OodOptions(NamedTuple):
@@ -72,12 +77,15 @@ class OodDetector:
         components: the principal components, each scaled so that it discounts the variance along it; float32, shape
             (components, features).
         scale: the inverse of the isotropic variance, divided by the squared threshold.
+        limits: None for a detector of 0.23.0 or older, whose threshold is final, and which reads of a block only the
+            plain mean patch token.
     """
 
     mean: FloatArray
     components: FloatArray
     scale: float
     block: int = 0
+    limits: Limits | None = None
 
     @classmethod
     def fit(
@@ -114,12 +122,20 @@ class OodDetector:
             return None
         detector = _fit(features, patients, options)
         room = np.inf if foreign is None else float(detector.distances(foreign).min()) / threshold
-        threshold *= float(np.clip((room / ROOM_WITHOUT_MARGIN) ** ROOM_EXPONENT, 1, options.margin))
+        margin = float(np.clip((room / ROOM_WITHOUT_MARGIN) ** ROOM_EXPONENT, 1, options.margin))
         noise_std = options.mean_noise * _typical_effect_on_mean(features, patients)
         mean = np.random.default_rng(seed).normal(detector.mean, noise_std).astype(FLOAT)
         # The noise is nearly orthogonal to every image, so it adds the same to all squared distances.
-        threshold = float(np.hypot(threshold, detector.distances(mean[None])[0]))
-        return cls(mean, (detector.components / threshold).astype(FLOAT), detector.scale / threshold**2, options.block)
+        plain, threshold = np.hypot([threshold, margin * threshold], detector.distances(mean[None])[0]).tolist()
+        limits = round(plain / threshold, 2), round(MAX_HOSPITALS_MARGIN * plain / threshold, 2)
+        components = (detector.components / threshold).astype(FLOAT)
+        return cls(mean, components, detector.scale / threshold**2, options.block, limits)
+
+    def select(self, outputs: FloatArray) -> FloatArray:
+        """Return the detector's features, from the head's inputs or from both plain tokens of its block."""
+        if not self.block:
+            return outputs
+        return standardise_tokens(outputs) if self.limits else outputs[:, -len(self.mean) :]
 
     def distances(self, features: FloatArray) -> FloatArray:
         """The distance of each image, shape (images,), from features of shape (images, features)."""
@@ -129,8 +145,9 @@ class OodDetector:
         return distances
 
     def pack(self) -> bytes:
-        """Serialise as little-endian float32: the scale, the mean, then the components."""
-        return np.concatenate([[self.scale], self.mean, self.components.ravel()]).astype("<f4").tobytes()
+        """Serialise as little-endian float32: the scale, the limits if it has any, the mean, then the components."""
+        header = [self.scale, *(self.limits or ())]
+        return np.concatenate([header, self.mean, self.components.ravel()]).astype("<f4").tobytes()
 
     @classmethod
     def unpack(cls, packed: bytes, base: BaseModelFolder, block: int = 0) -> OodDetector:
@@ -139,19 +156,32 @@ class OodDetector:
         Raises:
             ReleaseError: the size does not match, or a value is not finite.
         """
-        features = _count_features(base, block)
-        row_bytes = FLOAT.itemsize * max(features, 1)
-        # A valid size is one float (the scale) plus whole rows. Any other size gives no values, and fails below.
-        values = np.frombuffer(packed, dtype=FLOAT) if len(packed) % row_bytes == FLOAT.itemsize else np.empty(0, FLOAT)
-        if not 0 < features < len(values) or not np.isfinite(values).all():
+        values = np.frombuffer(b"" if len(packed) % FLOAT.itemsize else packed, dtype=FLOAT)
+        width = _count_features(base, block)
+        has_limits = len(values) % max(width, 1) != 1
+        header, rows = np.split(values, [3 if has_limits else 1])
+        features = 2 * width if block and has_limits else width
+        is_whole = 0 < features <= len(rows) and not len(rows) % features
+        if not (is_whole and np.isfinite(values).all()):
             raise ReleaseError(
                 "the release's out-of-distribution detector is damaged", remedy="contact the aggregator's operator"
             )
-        return cls(values[1 : features + 1], values[features + 1 :].reshape(-1, features), float(values[0]), block)
+        scale, *bounds = header.tolist()
+        limits = (round(bounds[0], 2), round(bounds[1], 2)) if bounds else None
+        return cls(rows[:features], rows[features:].reshape(-1, features), scale, block, limits)
+
+
+def standardise_tokens(tokens: FloatArray) -> FloatArray:
+    """Give each of two tokens a mean of 0 and a variance of 1, over its own values; shape (images, 2 * width)."""
+    pairs = tokens.reshape(len(tokens), 2, -1)
+    standardised = (pairs - pairs.mean(axis=2, keepdims=True)) / np.sqrt(
+        pairs.var(axis=2, keepdims=True) + TOKEN_EPSILON
+    )
+    return np.asarray(standardised.reshape(tokens.shape))
 
 
 def _count_features(base: BaseModelFolder, block: int) -> int:
-    """Return the dimension of the features after a block; 0 if the network has no such features."""
+    """Return the width of a token after a block, or of the head's inputs; 0 if the network has no such block."""
     if not block:
         return base.features
     layer = base.trainable_layout.by_name.get(f"{LAYER_AFTER_BLOCK.format(block)}.weight")

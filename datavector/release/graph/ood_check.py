@@ -11,7 +11,7 @@ from datavector.artifacts.reference_images import load_reference
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.release.graph.onnx_graph import extract_features
 from datavector.release.graph.ood import OodDetector, OodOptions
-from datavector.release.graph.ood_self_test import draw_foreign_images, has_passed, run_self_test
+from datavector.release.graph.ood_self_test import draw_foreign_images, has_passed, run_self_test, within_self_test
 from datavector.release.schema import OodTest
 
 
@@ -43,4 +43,4 @@ def fit_and_check_detector(
     if detector is None:
         return CheckedDetector()
     test = run_self_test(detector, foreign_features)
-    return CheckedDetector(detector if has_passed(test) else None, test)
+    return CheckedDetector(within_self_test(detector, foreign_features) if has_passed(test) else None, test)

@@ -5,7 +5,9 @@ Clients take an image that is not flagged for a familiar one. A detector that mi
 Tests: tests/datavector/release/graph/test_ood.py.
 """
 
+import math
 import string
+from dataclasses import replace
 
 import numpy as np
 from numpy.typing import NDArray
@@ -28,6 +30,16 @@ def run_self_test(detector: OodDetector, foreign_features: FloatArray) -> OodTes
 
 def has_passed(test: OodTest) -> bool:
     return test["flagged"] >= MIN_FLAGGED_SHARE * test["images"]
+
+
+def within_self_test(detector: OodDetector, foreign_features: FloatArray) -> OodDetector:
+    """Lower the highest threshold that hospitals may set, so that the detector passes its test at that one too."""
+    required = math.ceil(MIN_FLAGGED_SHARE * len(foreign_features))
+    if not (detector.limits and required):
+        return detector
+    lowest, highest = detector.limits
+    last_flagged = np.sort(detector.distances(foreign_features))[-required]
+    return replace(detector, limits=(lowest, min(highest, math.floor(100 * last_flagged) / 100)))
 
 
 def draw_foreign_images(input: Input) -> NDArray[np.uint8]:

@@ -12,6 +12,7 @@ from datavector.evaluation.patient_counts import UNCAPPED_PATIENTS
 from datavector.release.formats import describe_head
 from datavector.release.formatting import model_warning, unit
 from datavector.release.lineage import is_interim, pretrained_origin, results_by_class, training_hospitals
+from datavector.release.ood_threshold import describe_threshold
 from datavector.release.pages.leading_auroc import AurocKind
 from datavector.release.pages.population import counted_noun, describe_evaluated, separation_warning
 from datavector.release.pages.results_table import ReleaseResults, baselines, without_baseline
@@ -33,6 +34,7 @@ def describe_methods(release: ReleaseInfo) -> str:
     text = render(
         Path(__file__).with_name("methods.md"),
         release=release,
+        ood_threshold=describe_threshold(release),
         warning=model_warning(release.get("untrained", ()), is_interim=is_interim(release)),
         built_by=built_by or "before 0.10.0",
         exported_by=version("datavector"),

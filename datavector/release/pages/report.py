@@ -41,6 +41,7 @@ from datavector.release.lineage import (
     results_by_class,
     training_hospitals,
 )
+from datavector.release.ood_threshold import describe_threshold
 from datavector.release.pages.hospital_results import (
     ClassRows,
     at_thresholds,
@@ -179,6 +180,7 @@ def report_page(release: ReleaseInfo) -> str:
         predictions=confusion_and_reliability(classes, evaluation),
         outcomes=listed_outcomes if present else [],
         absent=len(all_outcomes) - len(present),
+        ood_threshold=describe_threshold(release),
         has_ood_counts=any(outcome.ood is not None for outcome in all_outcomes),
         without_ood_counts=[name for name, metrics in evaluated.items() if metrics.get("refused") is None],
         field_titles=FIELD_TITLES,

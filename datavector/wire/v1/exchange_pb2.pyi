@@ -429,12 +429,14 @@ class Notice(_message.Message):
     def __init__(self, work: _Optional[_Union[Notice.Work, str]] = ..., subject: _Optional[str] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class Detector(_message.Message):
-    __slots__ = ("file", "block")
+    __slots__ = ("file", "block", "threshold")
     FILE_FIELD_NUMBER: _ClassVar[int]
     BLOCK_FIELD_NUMBER: _ClassVar[int]
+    THRESHOLD_FIELD_NUMBER: _ClassVar[int]
     file: FileInfo
     block: int
-    def __init__(self, file: _Optional[_Union[FileInfo, _Mapping]] = ..., block: _Optional[int] = ...) -> None: ...
+    threshold: float
+    def __init__(self, file: _Optional[_Union[FileInfo, _Mapping]] = ..., block: _Optional[int] = ..., threshold: _Optional[float] = ...) -> None: ...
 
 class Withdrawn(_message.Message):
     __slots__ = ("vectors",)
@@ -455,7 +457,7 @@ class Network(_message.Message):
     def __init__(self, version: _Optional[str] = ..., weights: _Optional[_Union[FileInfo, _Mapping]] = ..., generation: _Optional[int] = ..., last_sequence: _Optional[int] = ...) -> None: ...
 
 class VisitReport(_message.Message):
-    __slots__ = ("version", "validation", "refusal", "groups", "about", "touched", "patients", "patient_ids", "baseline")
+    __slots__ = ("version", "validation", "refusal", "groups", "about", "touched", "patients", "patient_ids", "baseline", "ood_need_percent")
     class AboutEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -472,6 +474,7 @@ class VisitReport(_message.Message):
     PATIENTS_FIELD_NUMBER: _ClassVar[int]
     PATIENT_IDS_FIELD_NUMBER: _ClassVar[int]
     BASELINE_FIELD_NUMBER: _ClassVar[int]
+    OOD_NEED_PERCENT_FIELD_NUMBER: _ClassVar[int]
     version: str
     validation: Counts
     refusal: str
@@ -481,7 +484,8 @@ class VisitReport(_message.Message):
     patients: Patients
     patient_ids: PatientIds
     baseline: Baseline
-    def __init__(self, version: _Optional[str] = ..., validation: _Optional[_Union[Counts, _Mapping]] = ..., refusal: _Optional[str] = ..., groups: _Optional[_Iterable[_Union[Group, _Mapping]]] = ..., about: _Optional[_Mapping[str, str]] = ..., touched: _Optional[bool] = ..., patients: _Optional[_Union[Patients, _Mapping]] = ..., patient_ids: _Optional[_Union[PatientIds, str]] = ..., baseline: _Optional[_Union[Baseline, _Mapping]] = ...) -> None: ...
+    ood_need_percent: int
+    def __init__(self, version: _Optional[str] = ..., validation: _Optional[_Union[Counts, _Mapping]] = ..., refusal: _Optional[str] = ..., groups: _Optional[_Iterable[_Union[Group, _Mapping]]] = ..., about: _Optional[_Mapping[str, str]] = ..., touched: _Optional[bool] = ..., patients: _Optional[_Union[Patients, _Mapping]] = ..., patient_ids: _Optional[_Union[PatientIds, str]] = ..., baseline: _Optional[_Union[Baseline, _Mapping]] = ..., ood_need_percent: _Optional[int] = ...) -> None: ...
 
 class Baseline(_message.Message):
     __slots__ = ("auroc", "difference", "low", "high")

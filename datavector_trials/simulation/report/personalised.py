@@ -29,7 +29,7 @@ def personalised_logits(federation: Federation, generation: Generation) -> Float
         if not (indices := np.flatnonzero(is_home).tolist()):
             continue
         samples = evaluator.samples.subset(is_home)
-        images = replace(evaluator.test, images=evaluator.test.images[indices])
+        images = evaluator.test_images_at(name)
         tests[name] = HeldOut(
             classes,
             samples.labels,

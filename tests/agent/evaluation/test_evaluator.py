@@ -16,12 +16,14 @@ from agent.evaluation.evaluator import ReleaseEvaluator
 from agent.settings import PrivacySettings
 from agent.state_folder import StateFolder
 from agent.transport.disclosure_ledger import Entry, read_ledger
+from aggregator.resources.version import ModelVersion
 from datavector.artifacts.safetensors_io import FLOAT
 from datavector.backbones.factory import build_model, load_weights
 from datavector.data import DecodedImages
 from datavector.evaluation.patient_counts import PatientFlow, evaluate_logits
 from datavector.personalisation.advice import advise
 from datavector.release.graph.ood import OodDetector
+from datavector.release.ood_threshold import BEYOND_LIMITS
 from datavector.training.inference import run_inference
 from datavector.utils.fs import sha256_file
 from datavector.wire.causes import Cause
@@ -32,6 +34,7 @@ from tests.agent.conftest import VERSION, AggregatorWithVector
 from tests.datavector.training.samples import noisy_colours
 
 VALIDATION = noisy_colours(9, 2)
+HELD_OUT = noisy_colours(30, 2)
 
 
 @pytest.fixture
@@ -201,6 +204,57 @@ def test_detector_of_a_block_is_refused_if_the_network_lacks_it(aggregator, eval
     offer = aggregator.release()
     assert offer.detector.block == 4
     assert "detector is damaged" in refusal_reason(aggregator, evaluate(offer))
+
+
+@pytest.fixture
+def offer_with_detector(aggregator) -> Callable[..., PollResponse]:
+    """Offer an interim version whose detector gives the images in HELD_OUT this median score."""
+
+    def offer(median: float) -> PollResponse:
+        aggregator.release()
+        store = aggregator.receiver.store
+        network = build_model(aggregator.base)
+        load_weights(network, aggregator.base, store.weights(VERSION))
+        features = run_inference(network, aggregator.base, HELD_OUT.images).features.numpy()
+        mean = features.mean(axis=0) + 3 * features.std(axis=0)
+        scale = median**2 / np.median(((features - mean) ** 2).sum(axis=1))
+        store.save_ood_detector(VERSION, OodDetector(mean, 0 * mean[None], scale, limits=(0.8, 1.4)))
+        version = aggregator.receiver.registry.by_name(ModelVersion)[VERSION]
+        aggregator.receiver.registry.save(version.with_status(is_interim=True))
+        aggregator.receiver.publish()
+        return aggregator.client.poll()
+
+    return offer
+
+
+def test_contributor_reports_its_need_and_counts_the_images_within_it(aggregator, evaluate, offer_with_detector):
+    offer = offer_with_detector(0.95)
+    evaluate(offer, validation=HELD_OUT)
+    results = aggregator.receiver.store.load_evaluations(VERSION)["north"]
+    assert 1 < results.ood_need <= 1.4
+    assert results.counts.ood_patients.sum() <= 1
+    assert evaluation_entries(aggregator)[0].payload["oodNeedPercent"] == round(100 * results.ood_need)
+
+    offer.detector.threshold = 0.95  # as once it is fixed
+    evaluate(offer, validation=HELD_OUT)
+    payload = evaluation_entries(aggregator)[2].payload
+    assert (sum(map(int, payload["validation"]["refused"])), "oodNeedPercent" in payload) == (15, False)
+
+
+def test_hospital_that_needs_more_is_told_so_and_counts_within_the_provisional_threshold(
+    aggregator, evaluate, offer_with_detector, tmp_path
+):
+    evaluate(offer_with_detector(1.1), validation=HELD_OUT)
+    results = aggregator.receiver.store.load_evaluations(VERSION)["north"]
+    assert results.ood_need > 1.4
+    assert results.counts.ood_patients.sum() > 15
+    assert BEYOND_LIMITS in StateFolder(tmp_path).page.read_text()
+
+
+@pytest.mark.parametrize("obstacle", [{"validation": noisy_colours(19, 2)}, {"min_class_size": 11}])
+def test_no_need_is_sent_of_few_patients_or_without_results(aggregator, evaluate, offer_with_detector, obstacle):
+    evaluate(offer_with_detector(0.9), **{"validation": HELD_OUT, **obstacle})
+    assert "oodNeedPercent" not in evaluation_entries(aggregator)[0].payload
 
 
 def test_local_page_states_the_limits_of_the_release(aggregator, evaluate, tmp_path):

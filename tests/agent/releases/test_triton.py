@@ -7,12 +7,14 @@ from collections.abc import Callable, Iterator
 from importlib.util import find_spec
 from pathlib import Path
 
+import onnx
 import pytest
 
 from agent.metrics import Metrics
 from agent.releases import triton as driver
 from agent.releases.triton import Triton
 from datavector.errors import UsageError
+from datavector.utils.fs import atomic_write
 from tests.integration.processes import until
 from tests.peers.model_server import INVALID_MODEL, Core, FakeTriton, Server
 
@@ -104,6 +106,21 @@ def test_releases_are_replaced_and_unloaded_without_touching_other_models(server
     assert (server.ready("lesions", 2), server.ready("theirs", 1)) == (False, True)
     assert onnx_files(models) == ["theirs/1/model.onnx"]
     assert harness.revoked_gauge == 0
+
+
+def test_model_whose_detector_gets_its_threshold_is_loaded_again(server, models, make_release):
+    harness = Harness(models, server.port)
+    release = make_release(FIRST)
+    (release / "release.json").write_text(f'{{"version": "{FIRST}", "oodLimits": [1, 2]}}')
+    for _ in range(2):
+        harness.reconcile_until_stable(release)
+    assert onnx_files(models) == ["lesions/1/model.onnx"]
+    changed = (release / "1/model.onnx").read_bytes() + onnx.ModelProto(doc_string="changed").SerializeToString()
+    with atomic_write(release / "1/model.onnx") as file:
+        file.write(changed)
+    harness.reconcile_until_stable(release, lambda: onnx_files(models) == ["lesions/2/model.onnx"])
+    assert (server.ready("lesions", 1), server.ready("lesions", 2)) == (False, True)
+    assert (models / "lesions/2/model.onnx").read_bytes() == changed
 
 
 def test_old_release_stays_served_if_new_one_fails_to_load_even_after_restart(server, models, make_release):

@@ -23,15 +23,18 @@ from agent.runtime import open_agent
 from agent.settings import AgentSettings, Tls
 from aggregator.control.publishing import finalise_release
 from aggregator.control.reconciler import Reconciler
+from aggregator.control.status.decision_notices import describe_missing_decisions
 from aggregator.embedded.main import open_registry
 from aggregator.store.backup import BackupRepository, restore, save
 from aggregator.store.files import RESTORED_MARKER, Store
 from aggregator.store.fixed_thresholds import threshold_files
 from datavector import export_release, load_release
+from datavector.errors import ReleaseError
 from datavector.evaluation.patient_counts import PatientEvaluation
 from datavector.inference.predict import Model
-from datavector.release import DESCRIPTION_FILE
+from datavector.release import DESCRIPTION_FILE, MODEL_FILE, REPORT_FILE
 from datavector.release.lineage import read_description, released_thresholds
+from datavector.release.ood_threshold import BEYOND_LIMITS
 from datavector.release.verify import verify_release
 from datavector.utils.clock import utc_now
 from datavector.wire.evaluation_reports import write_evaluation
@@ -41,6 +44,9 @@ from tests.aggregator.receiver.evaluating_hospital import Hospital
 from tests.datavector.apps.serving.conftest import serving
 from tests.integration.processes import until
 from tests.peers.serving import InProcessJobRunner, Serving, make_base, policy_for_base
+
+OOD_NEEDS = {"north": 1.06, "south": 1.2, "west": 1.3}
+WITHOUT_RESERVE = shutil.ignore_patterns("reserve")
 
 
 class Study:
@@ -59,7 +65,9 @@ class Study:
         receiver.reconcile()
         self.interim_thresholds = released_thresholds(self.link)
         save(str(north.folder / "early-backups"), receiver.store.root, keep_days=1)
+        self.interim_model = (self.link / MODEL_FILE).read_bytes()
         south.evaluate_release()
+        self.unfinished = shutil.copytree(receiver.store.root, north.folder / "unfinished", True, WITHOUT_RESERVE)
         assert not receiver.release().status.is_interim
 
     def validate(self, *, swaps_labels: bool = False) -> None:
@@ -68,7 +76,7 @@ class Study:
         weights = self.receiver.store.weights(self.version)
         report = EvaluationReport(version=self.version)
         results = evaluate_locally(self.west.base, weights, images, 1 - labels if swaps_labels else labels)
-        write_evaluation(report, PatientEvaluation(results))
+        write_evaluation(report, PatientEvaluation(results, ood_need=self.west.ood_need))
         self.west.tell(report)
 
     @property
@@ -82,9 +90,10 @@ def study(start_receiver, connect, tmp_path, monkeypatch) -> Study:
     monkeypatch.setattr("datavector.release.graph.ood_self_test.MIN_FLAGGED_SHARE", 0)  # this network sees only colours
     base = with_shared_head(make_base(tmp_path / "base", reference=reference()))
     receiver = start_receiver(base)
-    names = ("north", "south", "west")
+    needs = enumerate(OOD_NEEDS.items())
     return Study(
-        receiver, [Hospital(connect(receiver.address, name), base, tmp_path, seed) for seed, name in enumerate(names)]
+        receiver,
+        [Hospital(connect(receiver.address, name), base, tmp_path, seed, need) for seed, (name, need) in needs],
     )
 
 
@@ -138,6 +147,15 @@ def reported(release: Path) -> dict[str, bool]:
     """Return the hospitals in a release's report, each with whether its results contradict the model."""
     hospitals = read_description(release)["evaluation"]["hospitals"]
     return {name: bool(metrics["contradicted"]) for name, metrics in hospitals.items()}
+
+
+def ood_threshold(study: Study, model: Path) -> float:
+    """Measure by how much a model file's detector is more lenient than the interim model's."""
+    images = {"images": synthetic_images(2, 0)[0]}
+    sessions = (onnxruntime.InferenceSession(file) for file in (study.interim_model, model))
+    before, after = (session.run([session.get_outputs()[-1].name], images)[0] for session in sessions)
+    (threshold,) = {round(float(ratio), 3) for ratio in (before / after).ravel()}
+    return threshold
 
 
 def decisions_of_export(file: Path, images: np.ndarray) -> list[dict[str, str]]:
@@ -194,6 +212,53 @@ def test_finished_version_decides_alike_on_every_route_whatever_results_come_or_
     assert decide(restored) == fixed
 
 
+def test_contributors_set_the_detectors_threshold_for_good(study, follow, ca, tmp_path):
+    assert study.west.client.poll().detector.threshold == 1.2
+    for event in (lambda: None, *study.events):
+        event()
+        study.receiver.reconcile()
+        follow()
+        export_release(study.link, tmp_path / "model.onnx", ca=ca)
+        files = (study.link / MODEL_FILE, tmp_path / "served/current" / MODEL_FILE, tmp_path / "model.onnx")
+        assert [ood_threshold(study, file) for file in files] == [1.2] * 3
+    assert verify_release(study.link, ca).ok
+
+
+def test_aggregator_that_is_killed_while_it_fixes_the_threshold_recovers(study, ca, tmp_path):
+    signing = study.receiver.store.signing
+    killed: list[Path] = []
+
+    def copy_store() -> None:
+        killed.append(shutil.copytree(study.unfinished, tmp_path / f"killed-{len(killed)}", True, WITHOUT_RESERVE))
+
+    with patch("aggregator.control.reconciler.ensure_reserve"):
+        with before_each_write(copy_store):
+            reconcile(Store(study.unfinished, signing=signing))
+        links = [root / "releases" / "small" for root in killed]
+        assert {ood_threshold(study, link / MODEL_FILE) for link in links} == {1, 1.2}
+        for root, link in zip(killed, links, strict=True):
+            reconcile(Store(root, signing=signing))
+            assert Model.open(link, ca).is_interim is False, root.name
+            assert ood_threshold(study, link / MODEL_FILE) == 1.2, root.name
+
+
+def test_model_with_a_fixed_threshold_is_not_signed_again_after_another_change(study):
+    model = study.link / MODEL_FILE
+    model.write_bytes(model.read_bytes().replace(b"medical device", b"medical Device"))
+    with pytest.raises(ReleaseError):
+        finalise_release(study.receiver.release(), study.receiver.store, about={"purpose": "another"})
+
+
+def test_status_and_report_name_the_hospital_that_needs_more_and_sets_nothing(request, monkeypatch):
+    monkeypatch.setitem(OOD_NEEDS, "south", 3)
+    study = request.getfixturevalue("study")
+    receiver = study.receiver
+    assert ood_threshold(study, study.link / MODEL_FILE) == 1.06
+    (line,) = describe_missing_decisions(receiver.store, receiver.registry.policies(), [receiver.release()])
+    assert f"south {BEYOND_LIMITS}" in line
+    assert f"south {BEYOND_LIMITS}" in (study.link / REPORT_FILE).read_text()
+
+
 def test_reader_in_a_loop_never_fails_while_results_come_and_go(study, follow, ca, tmp_path):
     links = (study.link, tmp_path / "served" / "current")
     fixed = Model.open(study.link, ca).thresholds
@@ -232,8 +297,7 @@ def test_aggregator_that_is_killed_at_any_write_leaves_a_whole_release_and_recov
     killed: list[Path] = []
 
     def copy_store() -> None:
-        without_reserve = shutil.ignore_patterns("reserve")
-        killed.append(shutil.copytree(store.root, tmp_path / f"killed-{len(killed)}", True, without_reserve))
+        killed.append(shutil.copytree(store.root, tmp_path / f"killed-{len(killed)}", True, WITHOUT_RESERVE))
 
     with before_each_write(copy_store):
         study.receiver.reconcile()
@@ -285,6 +349,7 @@ def test_version_that_is_built_again_has_its_thresholds(study, ca):
         hospital.client.poll()
     assert study.receiver.release().name == study.version
     assert (Model.open(study.link, ca).thresholds, reported(study.link)) == (fixed, {})
+    assert ood_threshold(study, study.link / MODEL_FILE) == study.hospitals[0].client.poll().detector.threshold == 1.2
     study.hospitals[0].evaluate_release()
     study.receiver.reconcile()
     assert (released_thresholds(study.link), reported(study.link)) == (fixed, {"north": False})
@@ -301,6 +366,7 @@ def test_backup_of_the_interim_version_gets_the_thresholds_of_a_later_backup(stu
     release = restored.release(study.version)
     assert released_thresholds(release) == released_thresholds(study.link) != study.interim_thresholds
     assert reported(release) == {"north": False}
+    assert ood_threshold(study, release / MODEL_FILE) == 1.2
 
 
 def test_revocation_deletes_the_thresholds_in_the_store_and_in_backups(study, tmp_path):

@@ -23,6 +23,7 @@ class Hospital:
     base: BaseModelFolder
     folder: Path
     seed: int
+    ood_need: float | None = None
 
     def send(self, *, sequence: int = 1, images: int = IMAGES) -> None:
         path = write_random_vector(self.folder / f"tau-{self.seed}", self.base, seed=self.seed + 10 * sequence)
@@ -33,7 +34,7 @@ class Hospital:
         weights = self.client.fetch(offer.weights, self.folder / f"weights-{self.seed}", weights_of=offer.version)
         results = evaluate_locally(self.base, weights, *synthetic_images(images, self.seed))
         report = EvaluationReport(version=offer.version)
-        write_evaluation(report, PatientEvaluation(results))
+        write_evaluation(report, PatientEvaluation(results, ood_need=self.ood_need))
         return report
 
     def plausible_report(self, offer: PollResponse, *, images: int = IMAGES) -> EvaluationReport:

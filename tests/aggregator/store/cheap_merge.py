@@ -28,6 +28,7 @@ from datavector.release import (
 )
 from datavector.release.checksums import write_checksums
 from datavector.release.formats import RELEASE_FORMAT
+from datavector.release.ood_threshold import Limits
 from datavector.release.pooled_results import evaluate_reference_set
 from datavector.utils.fs import atomic_write, write_json
 
@@ -57,10 +58,14 @@ def merge_steps(store: Store, name: str) -> Iterator[None]:
     yield from release_steps(store, name, name.encode() + tags)
 
 
-def release_steps(store: Store, name: str, model: bytes, outliers: Mapping[str, str] = {}) -> Iterator[None]:
+def release_steps(
+    store: Store, name: str, model: bytes, outliers: Mapping[str, str] = {}, ood_limits: Limits | None = None
+) -> Iterator[None]:
     """Write a release whose model's file has these bytes, and then the job's report."""
     release = store.release(name)
     description = {"format": RELEASE_FORMAT, "version": name, "classes": ["a", "b"]}
+    if ood_limits:
+        description["oodLimits"] = ood_limits
     evaluation = evaluate_reference_set(None)
     if not release.exists():
         partial = release.with_name(f".{name}.partial")

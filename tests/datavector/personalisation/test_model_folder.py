@@ -1,7 +1,11 @@
 """From a release and a vector to a signed folder, whose ONNX model must agree with torch and with the fit."""
 
 import json
+import shutil
+import threading
 from dataclasses import replace
+from functools import partial
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -11,7 +15,7 @@ from typer.testing import CliRunner
 
 import datavector
 from agent.evaluation.evaluate import run_release
-from agent.releases.personalised_model import install_model
+from agent.releases.personalised_model import install_model, run_cached
 from agent.state_folder import StateFolder
 from datavector.artifacts.safetensors_io import write_tensors
 from datavector.backbones.factory import build_model, export_tensors
@@ -25,12 +29,16 @@ from datavector.personalisation.choice import ScoreSource
 from datavector.personalisation.detector import DetectorSource
 from datavector.personalisation.fitting import OwnModel, fit_personalised_model
 from datavector.pki.authority import create_agent_signer
+from datavector.release import MODEL_FILE
+from datavector.release.graph.ensemble import Ensemble, Output
 from datavector.release.graph.ood import OodDetector
+from datavector.release.graph.threshold_constant import write_threshold
 from datavector.release.personalised import release_of
 from datavector.release.signature import Signers
 from datavector.release.verify import verify_release
 from datavector.release.write import write_release
 from datavector.training.inference import run_inference
+from tests.agent.conftest import make_agent_settings
 from tests.datavector.release.rewrite import rewrite
 from tests.datavector.release.samples import CLASSES, FINDINGS, base_of, lineage, loading_warnings, tiny
 from tests.datavector.training.dinov2 import register_tiny_dinov2, small_base
@@ -160,6 +168,23 @@ def test_parts_of_the_release_stay_and_the_card_says_why(hospital, monkeypatch, 
     before, after = (Model.open(path, None).run(images) for path in (hospital.release, folder))
     is_kept = [np.allclose(before[name], after[name]) for name in ("logits", "unfamiliar")]
     assert is_kept == [scores is not ScoreSource.MEAN, detector is not DetectorSource.LOCAL]
+
+
+def test_fit_follows_the_threshold_that_hospitals_have_set_although_outputs_are_cached(hospital, tmp_path, monkeypatch):
+    monkeypatch.setattr("datavector.personalisation.detector.MIN_IMAGES", 101)
+    release = shutil.copytree(hospital.release, tmp_path / hospital.release.name)
+    agent = SimpleNamespace(state=StateFolder(tmp_path), stop=threading.Event(), settings=make_agent_settings(tmp_path))
+
+    def fit():
+        run = partial(run_cached, agent)
+        return fit_personalised_model(release, hospital.base, hospital.own_model, hospital.training, hospital.test, run)
+
+    assert not fit().test.release_abstains.any()
+    scores = Ensemble(release, hospital.base, None, 0).run(hospital.test.images.numpy(), [Output.OOD_SCORE])
+    write_threshold(release / MODEL_FILE, float(np.quantile(scores[Output.OOD_SCORE], 0.9)))
+    model = fit()
+    _, is_ood, _ = run_release(Model.open(hospital.install(model), None), hospital.test)
+    assert (is_ood.tolist(), is_ood.sum()) == (model.test.release_abstains.tolist(), 5)
 
 
 def test_prevalence_adjustment_divides_the_odds_factor_out(hospital, folder):

@@ -26,7 +26,7 @@ def test_every_field_is_translated():
         withdrawn=Withdrawn(vectors=[SentVector(base_digest="sha256:base", sha256="vector")]),
         account=Account(vectors=[SentVector(base_digest="sha256:base", sha256="served")]),
         anew=Network(last_sequence=4),  # `network` takes precedence
-        detector=Detector(file=FileInfo(name="detector"), block=4),
+        detector=Detector(file=FileInfo(name="detector"), block=4, threshold=1.2),
         alone=True,
         awaits_withdrawals=True,
         notices=[Notice(subject="skin-1")],
@@ -41,7 +41,8 @@ def test_every_field_is_translated():
         base_digest="sha256:base",
         weights=FileInfo(name="release"),
         generation=1,
-        ood_detector=Detector(file=FileInfo(name="detector"), block=4),
+        ood_detector=Detector(file=FileInfo(name="detector"), block=4, threshold=1.2),
+        ood_threshold=1.2,
         retraining=RetrainingRequest("skin-1", FileInfo(name="start"), generation=2, last_sequence=3),
         awaits_cohort=True,
         awaits_withdrawals=True,
@@ -61,6 +62,7 @@ def test_absent_messages_become_none():
     poll = PollReply.from_message(PollResponse())
     assert poll.retraining is None
     assert poll.ood_detector is None
+    assert poll.ood_threshold is None
     assert poll.withdrawn_vectors is None
     assert poll.account is None
 

@@ -16,6 +16,9 @@ from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.vector import open_vector, write_vector
 from datavector.artifacts.vector_noise import noise_scales
 from datavector.errors import ConfigError, DataError, GpuBusy, ReleaseError, UsageError
+from datavector.inference.predict import Model
+from datavector.release import OOD_SCORE
+from datavector.release.lineage import read_description
 from datavector_trials.simulation.federation import Federation
 from datavector_trials.simulation.report.results import AT_HOME, BEST_HOSPITAL, Question
 from tests.datavector.inference.raw_predictions import predict, top_label
@@ -421,3 +424,27 @@ def test_refused_images_and_unranked_classes_are_reported(simulate, tmp_path):
     assert f"{west} at {west.hospital}" in summary
     assert "does not test a against b," in summary
     assert "Pooled Within hospitals" in summary
+
+
+def test_hospitals_set_the_detectors_threshold_as_their_agents_would(simulate, tmp_path):
+    random = np.random.default_rng(0)
+    for hospital in ("reference", "north", "south"):
+        for number in range(150):
+            label, colour = (("a", (150, 100, 90)), ("b", (170, 115, 100)))[number % 2]
+            (tmp_path / hospital / label).mkdir(parents=True, exist_ok=True)
+            pixels = random.normal(colour, 8, (10, 10, 3))
+            Image.fromarray(pixels.astype(np.uint8)).save(tmp_path / hospital / label / f"{number}.png")
+    data = [tmp_path / "north", tmp_path / "south"]
+    options = {"test": None, "reference_images": tmp_path / "reference", "rows": "merged", "generations": 0}
+    result = simulate(data, **options)
+    description = read_description(result.release)
+    threshold = description["evaluation"]["oodThreshold"]
+    assert description["oodLimits"][0] <= threshold < 1, "their images are like the reference set"
+    assert [entry.refused <= 1 for entry in result.refusals] == [True, True]
+
+    model = (result.release / "1/model.onnx").read_bytes()
+    assert (simulate(data, **options).release / "1/model.onnx").read_bytes() == model
+    provisional = tmp_path / "out/work/store/releases" / description["version"]
+    images = random.integers(256, size=(3, 10, 10, 3), dtype=np.uint8)
+    before, after = (Model.open(folder, None).run(images)[OOD_SCORE] for folder in (provisional, result.release))
+    np.testing.assert_allclose(after, before / threshold, rtol=1e-5)

@@ -8,6 +8,7 @@ import torch
 from google.protobuf import text_format
 from tritonclient.grpc.model_config_pb2 import ModelConfig
 
+from agent.evaluation.ood_need import score_images
 from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModelFolder
 from datavector.artifacts.reference_images import ReferenceImages, save_reference
 from datavector.backbones.factory import build_model
@@ -15,9 +16,9 @@ from datavector.inference.predict import Model
 from datavector.release import MODEL_FILE, OOD_SCORE
 from datavector.release.graph.onnx_graph import extract_features
 from datavector.release.graph.onnx_session import open_model
-from datavector.release.graph.ood import MIN_IMAGES, OodDetector, OodOptions
+from datavector.release.graph.ood import MAX_HOSPITALS_MARGIN, MIN_IMAGES, OodDetector, OodOptions
 from datavector.release.graph.ood_check import fit_and_check_detector
-from datavector.release.graph.ood_self_test import draw_foreign_images
+from datavector.release.graph.ood_self_test import draw_foreign_images, has_passed, run_self_test, within_self_test
 from datavector.release.graph.parity_probes import generate_probes
 from datavector.release.verify import verify_release
 from datavector.release.write import write_release
@@ -48,6 +49,30 @@ def test_margin_grows_with_the_distance_of_the_nearest_foreign_image(room, margi
     nearest = plain.mean + room / plain.distances(plain.mean[None] + 1)
     detector = OodDetector.fit(features, OodOptions(margin=1.3), foreign=np.stack([nearest, 9 * nearest]))
     np.testing.assert_allclose(plain.distances(features), margin * detector.distances(features), rtol=0.01)
+    assert detector.limits == pytest.approx((1 / margin, MAX_HOSPITALS_MARGIN / margin), abs=0.01)
+
+
+def test_self_test_passes_at_the_highest_threshold_that_hospitals_may_set():
+    detector = OodDetector.fit(sample_features(60, 0), OodOptions())
+    foreign = detector.mean + np.linspace(1.101, 1.5, 20)[:, None] / detector.distances(detector.mean[None] + 1)
+    _, highest = within_self_test(detector, foreign).limits
+
+    def passes_at(threshold: float) -> bool:
+        return has_passed(run_self_test(detector, detector.mean + (foreign - detector.mean) / threshold))
+
+    assert (passes_at(highest), passes_at(highest + 0.02)) == (True, False)
+
+
+def test_stored_detector_without_limits_reads_the_plain_mean_patch_token(tmp_path: Path, monkeypatch):
+    register_tiny_dinov2(monkeypatch)
+    base = small_base(tmp_path / "base", ("a", "b"))
+    width = base.features // 2
+    packed = np.concatenate([[4], np.ones(width), np.zeros(width)]).astype("<f4").tobytes()
+    detector = OodDetector.unpack(packed, base, 2)
+    tokens = np.random.default_rng(0).normal(size=(5, 2 * width)).astype(np.float32)
+    assert detector.limits is None
+    expected = 2 * np.linalg.norm(tokens[:, width:] - 1, axis=1)
+    np.testing.assert_allclose(detector.distances(detector.select(tokens)), expected, rtol=1e-5)
 
 
 def test_ood_detector_is_not_fitted_on_too_few_or_identical_images():
@@ -152,5 +177,7 @@ def test_agent_and_release_agree_on_a_blocks_detector_and_a_blind_one_is_dropped
     assert (detector.block, test["flagged"]) == (2, 20)
     release = write_release(tmp_path / "release", base=base, weights=weights, lineage=lineage(), ood_detector=detector)
     outputs = run_inference(network, base, torch.from_numpy(foreign).permute(0, 3, 1, 2), block=2)
-    at_agent = OodDetector.unpack(detector.pack(), base, 2).distances(outputs.block_features.numpy())
+    unpacked = OodDetector.unpack(detector.pack(), base, 2)
+    assert unpacked.limits == detector.limits
+    at_agent = score_images(unpacked, outputs)
     np.testing.assert_allclose(Model.open(release, None).run(foreign)[OOD_SCORE][:, 0], at_agent, rtol=1e-3)
