@@ -120,7 +120,7 @@ def baseline(recording: Recording, seed: int) -> Iterator[Outcome]:
     result = compare_with_own_model(PatientEvaluation(counts, people=len(labels)), samples, release, own_logits)
     if result is None or counts.scores is None:
         return
-    ranked = np.flatnonzero(counts.scores.sum(axis=2).min(axis=1) >= MIN_AUROC_PATIENTS)
+    ranked = np.flatnonzero(counts.scores.sum(axis=2).min(axis=1) >= MIN_AUROC_PATIENTS).tolist()
     truths = [
         np.mean([np.divide(*class_pairs(population, logits, label)[:, position]) for label in ranked])
         for logits in pair
