@@ -80,7 +80,8 @@ def test_patient_is_followed_from_the_upload_to_the_withdrawal(members, capsys):
     file, patient = first_in(north, "train")
     trained = ask(north, patient).patient
     assert [image.status for image in trained.images] == ["in the training split, and trained on"]
-    assert {(upload.kind, *upload.uses) for upload in trained.uploads} == {("vector", Use.TRAINING)}
+    holders = {(upload.kind, *upload.uses) for upload in trained.uploads}
+    assert holders == {("vector", Use.TRAINING), ("evaluation", Use.TRAINING)}, "the results have a baseline"
     tested = ask(north, first_in(north, "test")[1]).patient
     assert {(upload.kind, *upload.uses) for upload in tested.uploads} == {("evaluation", Use.TEST)}
     for finding in (trained, tested):
