@@ -107,6 +107,8 @@ def baseline(recording: Recording, seed: int) -> Iterator[Outcome]:
     population = recording.test
     turn, position = divmod(seed, len(population.hospital_names))
     hospital = population.hospital_names[position]
+    if hospital not in recording.alone or not recording.shared:  # a recording may lack rows
+        return
     pair = [[*recording.shared.values()][turn % len(recording.shared)], recording.alone[hospital]]
     indices = np.random.default_rng(seed).choice(np.flatnonzero(population.is_at(hospital)), MIN_BASELINE_PATIENTS)
     labels, noise = population.labels[indices], ScoreNoise(seed)
