@@ -23,10 +23,11 @@ ACCEPTED_SHARE = 0.97
 MIN_PATIENTS = 20
 STEP = 0.02  # a need is rounded up to a multiple of this
 NOISE = 0.02  # the standard deviation of the logarithm of the factor on a patient's scores
-# Two guards against images of the wrong kind. A hospital's median score stays where its right images are, as long as
-# those are the majority.
-MAX_MEDIAN = 1.0  # beyond this, they are not
-MAX_NEED_PER_MEDIAN = 1.4  # how far a need may exceed the median, if it exceeds the provisional threshold
+# Two guards against images of the wrong kind. A few of them raise a hospital's highest scores, but hardly its median,
+# so a need exceeds the provisional threshold only up to this multiple of the median. With 1.3, a hospital lost 6%.
+MAX_NEED_PER_MEDIAN = 1.4
+# Many of them raise the median. A hospital whose median image is refused at the provisional threshold sets nothing.
+MAX_MEDIAN = PROVISIONAL
 BEYOND_LIMITS = (
     "needs a higher threshold than the out-of-distribution detector allows: it may list images of another kind, or "
     "have a device that the reference set lacks"
