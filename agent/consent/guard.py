@@ -155,6 +155,12 @@ class ConsentGuard:
         selections = {split: review.catalogue.select(images.subset(split)) for split in splits}
         return Permit(images, roster, splits, selections, review.remaining)
 
+    def renew(self, permit: Permit) -> ImageDataset:
+        """Check consent before a task reads its images once more, and return them, or raise WorkOutdated."""
+        review = self.check()
+        permit.require_valid(review)
+        return review.remaining
+
     @contextmanager
     def sending(self, client: Client, permit: Permit, own_vector: str = "") -> Iterator[None]:
         """Within the `with` block, make `client` check consent again before each attempt to send something.

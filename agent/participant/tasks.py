@@ -274,8 +274,10 @@ class Participant:
             self._prepare()
         # 2. Check the patients' consent, and fine-tune. The vector is the fine-tuned weights minus the base model.
         if isinstance(phase := self.phase, TrainingDue) and (permit := self._permit_or_skip_training(phase)):
-            with self._guard(phase).training(permit) as check_consent:
-                inputs = replace(phase.inputs, images=permit.images, check_consent=check_consent)
+            guard = self._guard(phase)
+            with guard.training(permit) as check_consent:
+                renew = partial(guard.renew, permit)
+                inputs = replace(phase.inputs, images=permit.images, check_consent=check_consent, renew_images=renew)
                 vector = build_first_vector(self.agent, inputs)
             self.phase = Uploading(phase.inputs, vector, permit)
         # 3. Check the patients' consent again, and upload the vector.

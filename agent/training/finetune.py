@@ -76,6 +76,7 @@ class TrainingInputs:
         can_train: False if there are too few images to train on.
         check_consent: called after each epoch except the last. It raises an error to stop the training, for example if
             a training image has lost consent.
+        renew_images: checks consent before a second training, and returns `images` with their current paths.
     """
 
     policy: PolicyInfo
@@ -84,6 +85,7 @@ class TrainingInputs:
     has_waiting_images: bool = False
     can_train: bool = True
     check_consent: Callable[[], None] = lambda: None
+    renew_images: Callable[[], ImageDataset] | None = None
 
 
 class TrainedVector(NamedTuple):
@@ -165,22 +167,25 @@ def _train_with_safe_seed(agent: Agent, inputs: TrainingInputs, run: str, previo
     new_seed = int((previous.sha256 or (sent[-1] if sent else "0"))[:7], 16)
     is_spent = (previous.sha256 in sent if previous.sha256 else bool(sent)) and history.seed != new_seed
 
-    def train(seed: int) -> TrainedVector:
+    def train(seed: int, renew_images: Callable[[], ImageDataset] | None = None) -> TrainedVector:
         with editing_catalogue(state) as catalogue:
             catalogue.note(run=run, seed=seed)
-        return train_and_subtract(agent, inputs, state, agent.settings.training.seed + seed)
+        current = replace(inputs, images=renew_images()) if renew_images else inputs
+        return train_and_subtract(agent, current, state, agent.settings.training.seed + seed)
 
     if not is_spent:
         return train(history.seed)
     # Only a training shows whether it repeats itself: a GPU may not, and the secret of the noise may be lost. A vector
     # that an erasure lists must not be sent again.
     is_current = history.trained in ("", previous.sha256) or not previous.sha256
-    if is_current and history.run in ("", run) and not is_listed(state.ledger, inputs.base.digest, history.trained):
+    is_same_run = is_current and history.run in ("", run)
+    may_repeat = is_same_run and not is_listed(state.ledger, inputs.base.digest, history.trained)
+    if may_repeat:
         trained = train(history.seed)
         if trained.sha256 in sent and not is_listed(state.ledger, inputs.base.digest, trained.sha256):
             return trained
     logger.info("the images or settings have changed: training a new vector, with a new seed")
-    return train(new_seed)
+    return train(new_seed, inputs.renew_images if may_repeat else None)
 
 
 def train_and_subtract(agent: Agent, inputs: TrainingInputs, files: StateFolder, seed: int) -> TrainedVector:
