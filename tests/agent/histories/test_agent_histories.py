@@ -302,6 +302,8 @@ def serving(start_receiver, tmp_path, monkeypatch):
     monkeypatch.setattr(
         "datavector.data.checks.pixels._check_constant", lambda *_: []
     )  # every scan is nearly of one colour
+    # So the check skips nearly all scans, and a relabelled twin would stop the agent only for a few colours.
+    monkeypatch.setattr("datavector.data.checks.pixels._check_duplicates", lambda *_: [])
     monkeypatch.setattr(Ledger, "recent", lambda *_: [])  # as if a day passed between tasks
     monkeypatch.setattr(ReleaseEvaluator, "_write_local_report", lambda *_: None)  # it would take most of the time
     base = small_base(tmp_path / "base", CLASSES, SIZE)
