@@ -25,7 +25,7 @@ class Scan:
         answers: its rows' cells in the column `consent`.
         side_answers: the same for its rows of a view that is not selected.
         is_of_objector: whether any row of its patient has refused, while consent is read by patient.
-        is_copy: whether its patient has had an objector's image, which at most five patients share.
+        is_copy: whether its patient has had an objector's image that is no blank, and that at most five patients share.
         is_confusable: whether nothing tells it from its twin any more.
         has_evident_patient: False from a merge of its patient until the agent's next check.
     """
@@ -178,7 +178,7 @@ class Archive:
         for scan in self.consenting:
             scan.is_of_objector = scan.patient in objectors
             self.changes += scan.is_of_objector
-        listed = [scan for scan in self.scans if scan.answers or scan.side_answers]
+        listed = [scan for scan in self.scans if (scan.answers or scan.side_answers) and scan.colour != BLANK]
         owners = [{other.patient for other in listed if other.colour == scan.colour} for scan in listed]
         reached = {*objectors}
         while linked := [
