@@ -36,10 +36,15 @@ def test_uploads_become_ready_version_and_withdrawal_falls_back_to_earlier_versi
     space.until(
         lambda: all(data_vector["status"].get("mergedIn") == [first] for data_vector in space.items("datavectors"))
     )
-    assert "Ready" in space.kubectl("describe", f"modelversions/{first}").partition("Events:")[2]
+    space.until(lambda: "Ready" in space.kubectl("describe", f"modelversions/{first}").partition("Events:")[2])
     space.until(lambda: space.get("mergepolicies/brain")["status"]["update"].get("outcome") == "Served")
-    events = {event["reason"] for event in space.items("events") if event["type"] == "Normal"}
-    assert events >= {"UpdateStarted", "UpdateStep", "UpdateEnded"}
+    space.until(  # an event follows the status that it announces
+        lambda: (
+            {event["reason"] for event in space.items("events") if event["type"] == "Normal"}
+            >= {"UpdateStarted", "UpdateStep", "UpdateEnded"}
+        ),
+        why=operator.tail,
+    )
     space.until(lambda: 'objects{kind="ModelVersion",state="Ready"} 1.0' in page(metrics, "metrics"), why=operator.tail)
     assert float(json.loads(page(liveness, "healthz"))["secondsSinceReconciled"]) < 60
     arrive(small_base, "east")
