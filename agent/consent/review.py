@@ -113,6 +113,11 @@ class Review:
     def catalogue(self) -> Catalogue:
         return self.inventory.export.catalogue
 
+    @property
+    def has_same_settings(self) -> bool:
+        """Whether the data were read with the settings of the agent's last consent check."""
+        return self.catalogue.redact(self.roster.data) == self.catalogue.redact(self.catalogue.roster.data)
+
     @cached_property
     def remaining(self) -> ImageDataset:
         """The images that the agent goes on using. They keep their order and splits, with current paths and labels."""

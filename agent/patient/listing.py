@@ -59,6 +59,9 @@ class Listing:
             export = Export(stored.copy() if stored else Catalogue(), None, KnownFiles())
             bar_people(export)
             return cls(None if isinstance(error, CatalogueLost) else stored, export, error=error)
+        if not review.has_same_settings:  # they may name an older export, whose yes must end no objection
+            objections = review.catalogue.objections
+            objections += [earlier for earlier in stored.objections if earlier not in objections]
         return cls(
             stored, review.export, base, review, splits={pair.listing.record: pair.after.split for pair in review.pairs}
         )

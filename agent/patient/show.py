@@ -52,10 +52,9 @@ def show_patients(settings: AgentSettings, patients: Sequence[str], *, as_json: 
 
 def _record_aliases(lookup: PatientLookup) -> None:
     """Save that an ID has another patient's images, since their rows may be gone before the agent looks."""
-    state = lookup.state
-    review, redact = lookup.listing.review, lookup.catalogue.redact
+    state, review = lookup.state, lookup.listing.review
     # Looking must neither close the way back to an earlier version, nor record data that are not the agent's.
-    if has_old_records(state) or not review or redact(review.roster.data) != redact(review.catalogue.roster.data):
+    if has_old_records(state) or not review or not review.has_same_settings:
         return
     try:
         with locked_catalogue(state):

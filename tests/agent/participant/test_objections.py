@@ -13,6 +13,8 @@ from agent.consent.errors import ConsentUnknown
 from agent.consent.guard import EARLIER_UPLOADS
 from agent.participant.preparation import preview_images
 from agent.patient.answer import PatientLookup, Verdict
+from agent.patient.erase import erase_patients
+from agent.patient.plan import Order
 from agent.patient.readmit import readmit_patient
 from agent.training import retraining
 from aggregator.resources.version import newest_served
@@ -379,6 +381,28 @@ def test_objection_in_a_refused_export_is_remembered(consenting, mistake, has_ne
     north.write_manifest()
     review = PatientLookup(north.agent.settings).listing.review
     assert {record.path for record in review.current} == {*north.files} - {other}
+
+
+@pytest.mark.parametrize("has_new_ids", [False, True])
+def test_erasure_with_an_older_export_in_its_settings_ends_no_objection(consenting, monkeypatch, has_new_ids):
+    monkeypatch.setattr("signal.signal", lambda *_: None)
+    north = consenting("north")
+    refused, other, erased = north.files[:3]
+    north.patients[other.read_bytes()] = north.patients[refused.read_bytes()]
+    north.write_manifest()
+    older = shutil.copy(north.folder / "manifest.csv", north.folder.with_name("older.csv"))
+    order = Order([north.patients[erased.read_bytes()]])
+    if has_new_ids:
+        north.patients = {image: f"new-{name}" for image, name in north.patients.items()}
+    north.write_manifest(refused)
+    north.run_once()
+    settings = north.agent.settings
+    mistaken = settings.model_copy(update={"data": settings.data.model_copy(update={"path": older})})
+    erase_patients(mistaken, order, lambda _: True)
+    refused.unlink()
+    north.write_manifest()
+    review = PatientLookup(settings).listing.review
+    assert {record.path for record in review.current} == {*north.files} - {other, erased}
 
 
 @pytest.mark.parametrize("mistake", ["no new objection", "rounded IDs", "most files are missing"])
