@@ -55,7 +55,7 @@ from datavector.inference.prevalence import Prevalence
 from datavector.labels import UNKNOWN, encode_labels, keep_classes
 from datavector.personalisation.overview import OWN_MODEL, RELEASE
 from datavector.release.graph.ood import OodDetector
-from datavector.release.ood_threshold import BEYOND_LIMITS, PROVISIONAL, is_beyond
+from datavector.release.ood_threshold import BEYOND_LIMITS, PROVISIONAL
 from datavector.training.inference import ModelOutputs, build_on_device, run_inference
 from datavector.utils.names import spell_as
 from datavector.utils.paths import glob
@@ -259,8 +259,8 @@ class ReleaseEvaluator:
         counting = CountingThreshold(poll.ood_threshold or PROVISIONAL)
         if detector.limits and poll.ood_threshold is None:
             need = hospital_need(scores, images, detector.limits, score_noise(self.state, images), self.settings)
-            counting = CountingThreshold.before_fixing(need, detector.limits)
-            if is_beyond(need, detector.limits):
+            counting = CountingThreshold.before_fixing(need, detector.limits, scores)
+            if counting.is_too_low:
                 logger.warning("for %s, this hospital %s; see %s", poll.version, BEYOND_LIMITS, self.state.page)
         is_far = scores >= counting.threshold
         image_logits = outputs.image_logits.numpy()

@@ -17,6 +17,8 @@ from datavector.release.graph.ood import OodDetector
 from datavector.release.ood_threshold import BEYOND_LIMITS, Limits, find_need, is_beyond, threshold_for
 from datavector.training.inference import ModelOutputs
 
+MAX_REFUSED_SHARE = 0.05  # above it, a hospital is told that the threshold which it may set is too low for it
+
 
 class CountingThreshold(NamedTuple):
     """The threshold within which a hospital counts its images in an evaluation.
@@ -24,24 +26,28 @@ class CountingThreshold(NamedTuple):
     Attributes:
         need: what it reports; None for nothing.
         remark: for the hospital's own report.
+        is_too_low: whether the hospital would need a higher threshold than it may set.
     """
 
     threshold: float
     need: float | None = None
     remark: str = ""
+    is_too_low: bool = False
 
     @classmethod
-    def before_fixing(cls, need: float | None, limits: Limits) -> CountingThreshold:
-        """Return that of a contributor. The release's will be at least as high."""
+    def before_fixing(cls, need: float | None, limits: Limits, scores: FloatArray) -> CountingThreshold:
+        """Return that of a contributor with these scores. The release's will be at least as high."""
+        threshold = threshold_for(need, limits)
         if need is None:
             remark = "This hospital has too few held-out patients to set it, so the provisional one counts here."
         elif is_beyond(need, limits):
-            remark = f"This hospital sets nothing, so the provisional one counts here. It {BEYOND_LIMITS}."
+            remark = "This hospital sets nothing, so the provisional one counts here."
         else:
             remark = f"The one that this hospital asks for counts here: {need:.2f} times the provisional one."
-        return cls(
-            threshold_for(need, limits), need, f"The detector's threshold is fixed when the update ends. {remark}"
-        )
+        refuses_many = bool(np.mean(scores >= threshold) > MAX_REFUSED_SHARE)  # as if the need was cut
+        is_too_low = need is not None and (is_beyond(need, limits) or refuses_many)
+        remark += f" This hospital {BEYOND_LIMITS}." * is_too_low
+        return cls(threshold, need, f"The detector's threshold is fixed when the update ends. {remark}", is_too_low)
 
 
 def score_images(detector: OodDetector, outputs: ModelOutputs) -> FloatArray:

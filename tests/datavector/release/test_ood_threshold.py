@@ -3,6 +3,7 @@
 import numpy as np
 import pytest
 
+from agent.evaluation.ood_need import CountingThreshold
 from datavector.evaluation.score_noise import ScoreNoise
 from datavector.release.ood_threshold import MIN_PATIENTS, choose_threshold, find_need, is_beyond
 
@@ -59,6 +60,20 @@ def test_hospital_with_images_of_the_wrong_kind_does_not_open_the_detector(wrong
     mixed = np.concatenate([foreign[:wrong], draw_scores(0.7, 100 - wrong, 2)])
     threshold = choose_threshold([need_of(draw_scores(0.7, 100, 3)), need_of(mixed)], LIMITS)
     assert (foreign >= threshold).all()
+
+
+@pytest.mark.parametrize("patients", [20, 35, 100])
+def test_hospital_is_told_if_its_need_was_cut_and_hardly_otherwise(patients):
+    def share_told(far_share: float) -> float:
+        told = []
+        for seed in range(50):
+            scores = draw_scores(0.7, patients, seed)
+            scores[: round(far_share * patients)] = 1.25
+            told.append(CountingThreshold.before_fixing(need_of(scores, seed), LIMITS, scores).is_too_low)
+        return np.mean(told)
+
+    assert share_told(0.1) == 1
+    assert share_told(0) <= 0.05
 
 
 @pytest.mark.parametrize(
