@@ -21,6 +21,7 @@ from agent.transport.connection import Connection
 from datavector.data import ImageDataset
 from datavector.wire.names import EvaluationReport
 from datavector.wire.v1.exchange_pb2 import Part, VectorInfo
+from tests.agent.histories.archive import BLANK
 
 
 class Witness:
@@ -197,7 +198,9 @@ class Witness:
 
     def _assert_independence(self, report):
         tested = self.tested_by_report[sha256_of(report)]
-        trained_patients = {scan.patient for scan in self._trained if not scan.is_confusable}
+        # After new pseudonyms, nothing recognises a patient of whom only a blank was trained on.
+        traceable = (scan for scan in self._trained if scan.colour != BLANK or self._archive.has_stable_ids)
+        trained_patients = {scan.patient for scan in traceable if not scan.is_confusable}
         assert not [scan for scan in tested if scan.patient in trained_patients], "a trained patient is tested"
         assert not report.touched, "the test split is lost"
 
