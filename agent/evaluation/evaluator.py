@@ -22,7 +22,7 @@ from agent.evaluation.baselines import run_baselines
 from agent.evaluation.comparison_tables import write_tables
 from agent.evaluation.distance import EvaluationDeclined, require_near_base
 from agent.evaluation.model_comparison import Comparison
-from agent.evaluation.ood_need import CountingThreshold, hospital_need, score_images
+from agent.evaluation.ood_need import CountingThreshold, describe_misfit, hospital_need, score_images
 from agent.evaluation.own_baseline import ReportedSamples, compare_with_own_model
 from agent.identity import Identity
 from agent.releases.judgements import judge
@@ -55,7 +55,7 @@ from datavector.inference.prevalence import Prevalence
 from datavector.labels import UNKNOWN, encode_labels, keep_classes
 from datavector.personalisation.overview import OWN_MODEL, RELEASE
 from datavector.release.graph.ood import OodDetector
-from datavector.release.ood_threshold import BEYOND_LIMITS, PROVISIONAL
+from datavector.release.ood_threshold import PROVISIONAL
 from datavector.training.inference import ModelOutputs, build_on_device, run_inference
 from datavector.utils.names import spell_as
 from datavector.utils.paths import glob
@@ -259,10 +259,11 @@ class ReleaseEvaluator:
         counting = CountingThreshold(poll.ood_threshold or PROVISIONAL)
         if detector.limits and poll.ood_threshold is None:
             need = hospital_need(scores, images, detector.limits, score_noise(self.state, images), self.settings)
-            counting = CountingThreshold.before_fixing(need, detector.limits, scores)
-            if counting.is_too_low:
-                logger.warning("for %s, this hospital %s; see %s", poll.version, BEYOND_LIMITS, self.state.page)
+            counting = CountingThreshold.before_fixing(need, detector.limits)
         is_far = scores >= counting.threshold
+        if misfit := describe_misfit(is_far, counting.need, detector.limits):
+            logger.warning("for %s, this hospital %s; see %s", poll.version, misfit, self.state.page)
+            counting = counting._replace(remark=f"{counting.remark} This hospital {misfit}.".lstrip())
         image_logits = outputs.image_logits.numpy()
         is_multilabel = self.base.classes.is_multilabel
         return flag_ood_cases(is_far, image_logits, images.case_sizes, is_multilabel=is_multilabel), counting

@@ -123,7 +123,7 @@ class Comparison:
         points: the release's operating points (decision thresholds) by class; None if they are not known yet.
         is_ood: per image, whether the release abstains; None if it has no out-of-distribution detector. A patient
             with only such images gets no prediction.
-        ood_remark: at which threshold that holds, if the detector's is not fixed yet.
+        ood_remark: at which threshold that holds, if it is not fixed yet, and any warning about it.
         key_images: index of the image that influences the release most, shape (cases, classes); None unless the
             labels are case-level.
         explain: computes the release's heat map for a network input and the index of an output; None omits the maps.

@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 import numpy as np
+from numpy.typing import NDArray
 
 from agent.settings import PrivacySettings
 from datavector.artifacts.safetensors_io import FloatArray
@@ -14,10 +15,12 @@ from datavector.data import DecodedImages
 from datavector.evaluation.samples import number_patients
 from datavector.evaluation.score_noise import ScoreNoise
 from datavector.release.graph.ood import OodDetector
-from datavector.release.ood_threshold import BEYOND_LIMITS, Limits, find_need, is_beyond, threshold_for
+from datavector.release.ood_threshold import BEYOND_LIMITS, POSSIBLE_CAUSES, Limits, find_need, is_beyond, threshold_for
 from datavector.training.inference import ModelOutputs
 
-MAX_REFUSED_SHARE = 0.05  # above it, a hospital is told that the threshold which it may set is too low for it
+# A hospital that loses more than both is warned. Its need may have been cut, or it may have set no threshold.
+MAX_REFUSED_SHARE = 0.05
+MAX_REFUSED_IMAGES = 2
 
 
 class CountingThreshold(NamedTuple):
@@ -26,28 +29,33 @@ class CountingThreshold(NamedTuple):
     Attributes:
         need: what it reports; None for nothing.
         remark: for the hospital's own report.
-        is_too_low: whether the hospital would need a higher threshold than it may set.
     """
 
     threshold: float
     need: float | None = None
     remark: str = ""
-    is_too_low: bool = False
 
     @classmethod
-    def before_fixing(cls, need: float | None, limits: Limits, scores: FloatArray) -> CountingThreshold:
-        """Return that of a contributor with these scores. The release's will be at least as high."""
-        threshold = threshold_for(need, limits)
+    def before_fixing(cls, need: float | None, limits: Limits) -> CountingThreshold:
+        """Return that of a contributor. The release's will be at least as high."""
         if need is None:
-            remark = "This hospital has too few held-out patients to set it, so the provisional one counts here."
+            remark = "This hospital has too few held-out patients to set it, so this report uses the provisional one."
         elif is_beyond(need, limits):
-            remark = "This hospital sets nothing, so the provisional one counts here."
+            remark = "This hospital sets nothing, so this report uses the provisional one."
         else:
-            remark = f"The one that this hospital asks for counts here: {need:.2f} times the provisional one."
-        refuses_many = bool(np.mean(scores >= threshold) > MAX_REFUSED_SHARE)  # as if the need was cut
-        is_too_low = need is not None and (is_beyond(need, limits) or refuses_many)
-        remark += f" This hospital {BEYOND_LIMITS}." * is_too_low
-        return cls(threshold, need, f"The detector's threshold is fixed when the update ends. {remark}", is_too_low)
+            remark = f"This report uses the one that this hospital sets: {need:.2f} times the provisional one."
+        return cls(
+            threshold_for(need, limits), need, f"The detector's threshold is fixed when the update ends. {remark}"
+        )
+
+
+def describe_misfit(is_far: NDArray[np.bool_], need: float | None, limits: Limits | None) -> str:
+    """Return a clause on a hospital that the detector does not suit, or else "". `is_far` has a flag for each image."""
+    if limits and is_beyond(need, limits):
+        return BEYOND_LIMITS
+    if is_far.sum() > max(MAX_REFUSED_IMAGES, MAX_REFUSED_SHARE * len(is_far)):
+        return f"has {is_far.mean():.0%} of its held-out images beyond the detector's threshold: {POSSIBLE_CAUSES}"
+    return ""
 
 
 def score_images(detector: OodDetector, outputs: ModelOutputs) -> FloatArray:

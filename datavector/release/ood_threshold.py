@@ -28,10 +28,8 @@ NOISE = 0.02  # the standard deviation of the logarithm of the factor on a patie
 MAX_NEED_PER_MEDIAN = 1.4
 # Many of them raise the median. A hospital whose median image is refused at the provisional threshold sets nothing.
 MAX_MEDIAN = PROVISIONAL
-BEYOND_LIMITS = (
-    "needs a higher threshold than the out-of-distribution detector allows: it may list images of another kind, or "
-    "have a device that the reference set lacks"
-)
+POSSIBLE_CAUSES = "it may list images of another kind, or have a device that the reference set lacks"
+BEYOND_LIMITS = f"has images too far from the reference set, and sets no threshold for the detector: {POSSIBLE_CAUSES}"
 
 Limits = tuple[float, float]
 """The lowest and the highest threshold that hospitals may set."""
@@ -117,8 +115,8 @@ def describe_threshold(description: ReleaseInfo) -> str:
     else:
         origin = f"The contributors have set the detector's threshold to {threshold:.2f} times the provisional one."
     counting = (
-        "Until it is fixed, a hospital counts within the threshold that it asks for, or else within the provisional "
-        "one. So the model may refuse fewer images than are reported here."
+        "Results that arrive before it is fixed use the threshold that their hospital asks for, or else the "
+        "provisional one. So the model may refuse fewer images than are reported here."
     )
     has_results = bool(description["evaluation"]["hospitals"])
     return " ".join([origin, *[counting] * has_results, *(f"{need}." for need in describe_unmet_needs(description))])

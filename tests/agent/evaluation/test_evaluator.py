@@ -23,7 +23,7 @@ from datavector.data import DecodedImages
 from datavector.evaluation.patient_counts import PatientFlow, evaluate_logits
 from datavector.personalisation.advice import advise
 from datavector.release.graph.ood import OodDetector
-from datavector.release.ood_threshold import BEYOND_LIMITS
+from datavector.release.ood_threshold import BEYOND_LIMITS, POSSIBLE_CAUSES
 from datavector.training.inference import run_inference
 from datavector.utils.fs import sha256_file
 from datavector.wire.causes import Cause
@@ -227,18 +227,22 @@ def offer_with_detector(aggregator) -> Callable[..., PollResponse]:
     return offer
 
 
-def test_contributor_reports_its_need_and_counts_the_images_within_it(aggregator, evaluate, offer_with_detector):
+def test_contributor_reports_its_need_and_counts_the_images_within_it(
+    aggregator, evaluate, offer_with_detector, tmp_path
+):
     offer = offer_with_detector(0.95)
     evaluate(offer, validation=HELD_OUT)
     results = aggregator.receiver.store.load_evaluations(VERSION)["north"]
     assert 1 < results.ood_need <= 1.4
     assert results.counts.ood_patients.sum() <= 1
     assert evaluation_entries(aggregator)[0].payload["oodNeedPercent"] == round(100 * results.ood_need)
+    assert POSSIBLE_CAUSES not in StateFolder(tmp_path).page.read_text()
 
     offer.detector.threshold = 0.95  # as once it is fixed
     evaluate(offer, validation=HELD_OUT)
     payload = evaluation_entries(aggregator)[2].payload
     assert (sum(map(int, payload["validation"]["refused"])), "oodNeedPercent" in payload) == (15, False)
+    assert POSSIBLE_CAUSES in StateFolder(tmp_path).page.read_text()
 
 
 def test_hospital_that_needs_more_is_told_so_and_counts_within_the_provisional_threshold(
