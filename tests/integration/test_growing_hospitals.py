@@ -62,7 +62,7 @@ def test_backup_restores_the_vector_and_an_empty_folder_does_no_harm(story):
     for name in BACKUP_FILES:
         if (backup.root / name).exists():
             shutil.copy(backup.root / name, state.root)
-    output = consortium.agent("north", story.address, "--once").succeed()
+    output = consortium.agent("north", story.address, "--once", privacy={}).succeed()  # the settings of before
     assert "no record of" not in output
     assert state.vector.read_bytes() == backup.vector.read_bytes()
 

@@ -33,6 +33,7 @@ from aggregator.store.deny_list import ParsedDenyList, sync_deny_list
 from aggregator.store.files import Store
 from aggregator.store.restore_hold import RestoreHold, mark_hospitals
 from datavector.artifacts.base_model import BaseModelFolder
+from datavector.errors import UsageError
 from datavector.release import MODEL_FILE
 from datavector.release.checksums import compare_checksums
 from datavector.utils.fs import sha256_file, write_json
@@ -279,7 +280,10 @@ class Aggregator:
             self.restart_operator()
         self.expected.withdrawn = self.expected.backed_up | self._withdrawn_in_registry()
         name = BackupRepository(str(self.target)).names()[-1 - loss.backups_ago :][0]
-        restore(str(self.target), self.root, at=parse_backup_time(name), if_empty=True)
+        try:
+            restore(str(self.target), self.root, at=parse_backup_time(name), if_empty=True)
+        except UsageError:  # each time works once, and the remedy is the newest backup
+            restore(str(self.target), self.root, if_empty=True)
         mark_hospitals(self.store)
         self._sync_deny_list()
         self.reconcile()
