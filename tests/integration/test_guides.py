@@ -61,12 +61,16 @@ def assert_samples_are_printed(guide: str, reader: GuideReader) -> None:
 
 
 @pytest.fixture(scope="module")
-def clone():
-    """A folder in which the demo has run. The tests share it, and so copy what they change."""
+def pretrained():
     try:
         find_weights(DEFAULT, None)
     except BaseModelError as error:
         pytest.skip(error.message)
+
+
+@pytest.fixture(scope="module")
+def clone(pretrained):
+    """A folder in which the demo has run. The tests share it, and so copy what they change."""
     return build_shared("clone", run_demo)
 
 
@@ -209,12 +213,13 @@ def test_onnx_guide_leads_from_the_aggregator_to_a_decision_and_a_refusal(clone,
     assert blocks(refusal.split("\n## 5. ")[0]) == [("text", reader.type("! python decide.py 2>&1"))]
 
 
-def test_study_leads_from_manifests_to_a_served_model_a_decision_and_an_erasure(reader):
+def test_study_leads_from_manifests_to_a_served_model_a_decision_and_an_erasure(reader, pretrained):
+    """With the guide's own network: a random one gets no detector, and so makes no decisions."""
     synthesise(reader.folder / "images", hospitals=4, images=150, test_images=5, size=56)
     write_study_manifests(reader.folder)
     (program,) = (text for _, text in blocks(page("docs/onnx.md")) if text.startswith("# decide.py"))
     (reader.folder / "decide.py").write_text(program)
-    replacements = {"--size": TINY, ":8443": f":{free_port()}", ":8000": f":{free_port()}"}
+    replacements = {":8443": f":{free_port()}", ":8000": f":{free_port()}"}
     trial, _ = page("docs/run-a-study.md", replacements).split("\n## With real hospitals\n")
     until_served, erasure = trial.split("\n## 8. ")
     assert len([*steps(trial.partition("\n## 7. ")[0])]) < 12, "with the installation, twelve commands at most"
