@@ -35,7 +35,7 @@ def test_objector_and_copy_are_not_in_the_reference_set(create, tmp_path):
     assert result.exit_code == 0
     assert "1 objection, of which 1 matches an image" in result.output
     with np.load(tmp_path / "base/reference.npz") as reference:
-        assert len(reference["labels"]) == 57
+        assert len(reference["labels"]) == 56, "the ID with the copy is the objector too"
 
 
 @pytest.mark.parametrize(("answer", "options"), [("no", ()), ("yes", ()), ("no", ("--consent", "research=yes"))])
