@@ -114,6 +114,8 @@ class ErasureHistory(History):
         self._agent_thread = None
         if self.events_left and self.state.ledger.entries():
             self._erasure_event()
+        if self.events_left == 1 and len(read_erasures(self.state.ledger)) < MIN_REQUESTS:
+            self.events_left += 1  # objections can delay the first upload, and so the requests, until the end
         self._assert_not_complete_early()
         self._agent_thread = agent_thread
 
