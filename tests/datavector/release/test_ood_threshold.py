@@ -64,17 +64,17 @@ def test_hospital_with_images_of_the_wrong_kind_does_not_open_the_detector(wrong
 
 @pytest.mark.parametrize("patients", [20, 35, 100])
 def test_hospital_is_told_if_its_need_was_cut_and_hardly_otherwise(patients):
-    def share_told(far_share: float) -> float:
-        told = []
+    def share_warned(far_share: float) -> float:
+        warnings = []
         for seed in range(50):
             scores = draw_scores(0.7, patients, seed)
             scores[: round(far_share * patients)] = 1.25
             need = need_of(scores, seed)
-            told.append(bool(describe_misfit(scores >= need, need, LIMITS)))
-        return np.mean(told)
+            warnings.append(bool(describe_misfit(scores >= need, need, LIMITS)))
+        return np.mean(warnings)
 
-    assert share_told(0.15) == 1
-    assert share_told(0) <= 0.05
+    assert share_warned(0.15) == 1
+    assert share_warned(0) <= 0.05
 
 
 @pytest.mark.parametrize(
