@@ -283,7 +283,7 @@ class Aggregator:
         try:
             restore(str(self.target), self.root, at=parse_backup_time(name), if_empty=True)
         except UsageError:  # each time works once, and the remedy is the newest backup
-            restore(str(self.target), self.root, if_empty=True)
+            restore(str(self.target), self.root, at=None, if_empty=True)
         mark_hospitals(self.store)
         self._sync_deny_list()
         self.reconcile()
