@@ -117,12 +117,13 @@ def split_for_training(
         note = f"Not used: {unused} marked test, of patients whom this agent has trained on before."
         usable = replace(usable, notes=[*usable.notes, note])
     joined = join_patients(usable, by_headers=history.joins_by_headers) if history.joins_patients else usable
+    trains_on_validation = recipe is None or recipe.trains_on_validation
     assigned = joined.with_splits(
         validation=data.validation,
         seed=seed,
         test=choose_test_fraction(joined, data, recipe, state),
         was_trained_on=was_trained_on,
-        train_on_validation=recipe is None or recipe.trains_on_validation,
+        train_on_validation=trains_on_validation,
     )
     assigned = restore_patients(assigned, usable)
     agent_chooses_test_split = data.test > 0 and not len(images.subset("test"))
@@ -132,6 +133,9 @@ def split_for_training(
     # Put the earlier test images (`held_out`) back into the test split. Otherwise some would move into training as the
     # dataset grows.
     records = [replace(record, split="test") if record.image_refs[0] in held_out else record for record in assigned]
+    # They may have become too few to be chosen again. They are a test split all the same, which replaces validation.
+    if trains_on_validation and any(record.split == "test" for record in records):
+        records = [replace(record, split="train") if record.split == "val" else record for record in records]
     return without_leaks(replace(assigned, records=sorted(_with_twins_in_training(records))))
 
 

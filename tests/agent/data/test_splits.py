@@ -41,6 +41,24 @@ def test_test_patients_stay_out_of_training_when_patients_come_and_go(tmp_path, 
     assert train(later) == second, "a restart changes no split"
 
 
+def test_test_split_that_objections_have_shrunk_costs_no_training_image(tmp_path):
+    records = [
+        ImageRecord(tmp_path / f"{number}.png", ("ab"[number % 2],), "", f"P{number}", ids=(ImageId(str(number)),))
+        for number in range(50)
+    ]
+    catalogue = Catalogue()
+
+    def split(listed):
+        follow(catalogue, listed)
+        return split_for_training(ImageDataset(listed, Classes("ab")), Data(path=tmp_path), 0, None, None, catalogue)
+
+    first = split(records)
+    record_training(catalogue, first, tmp_path)
+    objectors = {record.label: record.group for record in first.subset("test")}.values()  # leaves 4 of each class
+    second = split([record for record in records if record.group not in objectors])
+    assert second.records == [record for record in first if record.group not in objectors]
+
+
 def split_patients(folder, images_by_patient, marked=None, catalogue=None):
     """Split patients who have the images with these numbers. `marked` has the splits that the data give."""
     records = [

@@ -314,8 +314,8 @@ def serving(start_receiver, tmp_path, monkeypatch):
 
 
 # The core seeds cover every theme. In 190, an objection follows many failures. In 1022, images go between a
-# training that was to repeat a vector and the one with a new seed.
-@pytest.mark.parametrize("seed", history_seeds(core=[2, 12, 190, 1022], count=18))
+# training that was to repeat a vector and the one with a new seed. In 1281, objections shrink the test split.
+@pytest.mark.parametrize("seed", history_seeds(core=[2, 12, 190, 1022, 1281], count=18))
 def test_no_work_of_an_excluded_image_leaves_and_the_agent_recovers(
     seed, serving, connect, authority, tmp_path, monkeypatch
 ):
