@@ -240,7 +240,7 @@ def test_lost_volume_is_restored_from_backup(platform: Terminal, aggregator: Spa
     aggregator.cluster.create(claim("copies"), namespace=AGGREGATOR_NAMESPACE)
     platform.type(
         f"helm upgrade aggregator charts/aggregator --namespace datavector --values aggregator.yaml "
-        f"--set {BACKUP_CLAIM}"
+        f"--set {BACKUP_CLAIM},backup.schedule=@yearly"  # this node lives on, so a backup's Pod would hold the volume
     )
     platform.type("kubectl -n datavector create job now --from=cronjob/aggregator-backup")
     aggregator.wait("jobs/now", "condition=Complete")
