@@ -11,8 +11,8 @@ _COMMANDS_BY_EXTRA = {
     "pacs": ("results",),
     "agent": ("agent", "check", "evaluate", "patient"),
     "aggregator": (
-        "aggregator", "accept", "add-hospital", "approve", "backup", "base import", "init", "pin", "restore", "retry",
-        "status", "unblock",
+        "aggregator", "accept", "add-hospital", "approve", "backup", "base import", "init", "pin", "release report",
+        "restore", "retry", "status", "unblock",
     ),
     "base": ("base",),
     "client": ("certs", "lineage", "rejoin", "relay", "release", "withdraw"),

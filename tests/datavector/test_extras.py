@@ -34,6 +34,7 @@ def run_with_import_error(monkeypatch: pytest.MonkeyPatch, capsys: pytest.Captur
         ("backup --store store --to copy", "obstore", "aggregator"),
         ("restore --store store", "obstore", "aggregator"),
         ("unblock north", "pydantic", "aggregator"),
+        ("release report release --output paper", "jinja2", "aggregator"),
         ("lineage", "grpc", "client"),
         ("relay agent", "google", "client"),
         ("serve release", "uvicorn", "serve"),
