@@ -22,6 +22,7 @@ from datavector.data import ImageDataset
 from datavector.errors import Interrupted
 from datavector.head.shared import fit_shared_head
 from datavector.labels import multilabel_classes
+from datavector.status.overview import record_heartbeat
 from datavector.training.inference import run_inference
 from tests.conftest import build_once, build_shared
 from tests.datavector.training.dinov2 import register_tiny_dinov2, small_base
@@ -230,6 +231,7 @@ def members(consenting, receiver, take_turns, task, tmp_path):
         for folder in ("store", "north-state", "south-state"):
             shutil.rmtree(tmp_path / folder, ignore_errors=True)
             shutil.copytree(snapshot / folder, tmp_path / folder, symlinks=True)
+        record_heartbeat(tmp_path / "store")  # or an old snapshot would count as an outage
     hospitals = consenting("north"), consenting("south")
     hospitals[0].configure(personalised_model=True)
     return hospitals
