@@ -114,7 +114,9 @@ def test_version_is_offered_until_evaluated(receiver, hospital, first_version):
     north = hospital("north")
     offer = north.client.poll()
     assert (offer.version, offer.base_digest) == (first_version.name, north.base.digest)
-    assert north.client.poll() == offer
+    repeated = north.client.poll()
+    repeated.account.now = offer.account.now  # a second may have ended
+    assert repeated == offer
     north.evaluate_release()
     next_offer = north.client.poll()
     assert (next_offer.version, next_offer.poll_seconds >= 1) == ("", True)
