@@ -52,6 +52,7 @@ class Archive:
         scans: those that have a file, or will once `pending` is written.
         changes: how many exclusions and edits there have been.
         failing: the scans whose files give read errors.
+        last_checked: those that had consent at the agent's last finished check.
     """
 
     def __init__(self, folder, random, *, has_manifest, is_dicom):
@@ -61,6 +62,7 @@ class Archive:
         self.scans = []
         self.pending = []
         self.failing = []
+        self.last_checked = []
         self.changes = self.additions = self.objections = 0
         self.is_away = self.is_by_patient = self.keeps_pseudonyms = False
         self._random = random
@@ -113,9 +115,11 @@ class Archive:
         self._write_manifest()
 
     def add_twin(self, scan):
-        """Give a new patient an equal image. If `scan` goes before the agent has looked, that is like a new export."""
+        """Give a new patient an equal image. If another goes between the same two checks, that is like a new export."""
         self._add(scan.colour, next(self._patients), scan.path.parent.name)
         self._confuse(scan)
+        for other in self.last_checked:
+            other.is_confusable |= other.colour == scan.colour
         self._write_manifest()
 
     def exclude(self, patient, answers=()):

@@ -125,6 +125,7 @@ class Witness:
 
     def _check(self, check, consent_guard):
         review = check(consent_guard)
+        self._archive.last_checked = self._archive.consenting
         if not self._archive.failing:
             self._changes_at_check = self._archive.changes
             self.seen_objectors |= self._archive.objectors
